@@ -78,7 +78,7 @@ def main(
         if beside == "undivided":
             measure(row, form, mesh=mesh, accumulate=1, remat="none")
         elif beside == "averaged":
-            count = trainer._state.planned_step.plan.accumulate.value
+            count = trainer._state.planned_step.loss.plan.accumulate.value
             measure(row, form, mesh=mesh, accumulate=count, loss_per_part=True)
 
 

@@ -13,12 +13,12 @@ make_trainer = functools.partial(Trainer, console=Console(quiet=True))
 
 
 def get_costs(trainer: Trainer) -> TaskCosts:
-    return trainer._state.planner._costs
+    return trainer._state.planner.example.loss.costs
 
 
 def predict(trainer: Trainer) -> Prediction:
     """Predicts the step of a Trainer that was given ``remat=`` and ``accumulate=``."""
-    layout = plan_to_layout(trainer._state.planner.current.plan)
+    layout = plan_to_layout(trainer._state.planner.plan)
     model = get_costs(trainer).model
     if (count := model.base_run.accumulate) == 1:
         return model.get_run(layout, usable_bytes=1).predict(layout)

@@ -20,7 +20,10 @@ FIRST = (
 )
 UNLISTED = "Not in the reference"
 # Methods of TrainStep that only jdml's loop and checkpoints call; the reference leaves them out.
-INTERNAL_METHODS = ("for_caller", "initial_leaves")
+INTERNAL_METHODS = (
+    *("config", "for_caller", "frozen_shapes", "function", "get_planner", "initial_leaves"),
+    *("layout", "run_monitored"),
+)
 
 
 class Entry(NamedTuple):

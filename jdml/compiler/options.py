@@ -69,6 +69,7 @@ class PlanOptions(abc.ABC):
     zero: ZeroStage = 0
     constrain_activations: bool = True
     kept_workers: int | None = None  # the size of `data` in a resumed run; not a user's option
+    annotations_fit: bool = True  # False if the step is too large with them; not one either
     # Memory
     memory: float | None
     remat: Remat

@@ -33,13 +33,13 @@ class CompilerOptions:
 
     def __init__(self, given: Mapping[str, Any] | None, mesh: Mesh) -> None:
         check_compiler_options("make_step", given)
-        self._given = {name: x for name, x in (given or {}).items() if x is not None}
+        self.given = {name: x for name, x in (given or {}).items() if x is not None}
         self._mesh = mesh
 
     @functools.cached_property
     def dropped(self) -> dict[str, str]:
         """A message for each option that the compiler rejects; each is also issued as a warning."""
-        messages, remaining = {}, dict(self._given)
+        messages, remaining = {}, dict(self.given)
         while remaining and (rejected := _find_rejected_option(remaining, self._mesh)):
             name, reason = rejected
             messages[name] = (
@@ -51,7 +51,7 @@ class CompilerOptions:
     @property
     def passed(self) -> dict[str, Any]:
         """The options that the compiler gets."""
-        return {name: x for name, x in self._given.items() if name not in self.dropped}
+        return {name: x for name, x in self.given.items() if name not in self.dropped}
 
     def check_hosts(self, caller: str, lower: Callable[[], jax.stages.Lowered]) -> None:
         """Raises ``ValueError`` in every process unless all have the same options and program.

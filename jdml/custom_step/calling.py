@@ -22,7 +22,6 @@ from jdml._checks import refuse
 from jdml._internals.tracing import is_outside_of_traces
 from jdml.custom_step.arguments import flatten_call
 from jdml.custom_step.gradient_call import is_in_step
-from jdml.custom_step.memory import CompiledCustomStep
 from jdml.custom_step.meshes import hiding_callers_mesh
 from jdml.custom_step.options import CALLER, JitOptions
 from jdml.custom_step.plans import StepPlans
@@ -36,6 +35,8 @@ from jdml.sharding.multihost.arrays import is_deleted
 from jdml.step.calls.arguments import CallArguments
 from jdml.step.calls.leaves import release_flax_cache, with_copied_objects
 from jdml.step.calls.parameters import check_donated
+from jdml.step.calls.reader import CallStructure
+from jdml.step.compile import CompiledProgram
 
 if TYPE_CHECKING:  # A step imports the checkpoints only when it uses them.
     from jdml.custom_step.restoring import RestoredState
@@ -48,16 +49,9 @@ class StepCaller:
       fun: The user's function.
       options: The options of the step.
       log: Prints the plan.
-      make_plans: Creates the object that plans the calls for which there is no program yet.
     """
 
-    def __init__(
-        self,
-        fun: Callable[..., Any],
-        options: JitOptions,
-        log: StepLog,
-        make_plans: type[StepPlans] = StepPlans,
-    ) -> None:
+    def __init__(self, fun: Callable[..., Any], options: JitOptions, log: StepLog) -> None:
         if not callable(fun):
             refuse(options.caller, "fun", fun, "the step's function", "pass a mesh as mesh=")
         check_donated(fun, options.donated, options.caller)
@@ -69,7 +63,7 @@ class StepCaller:
         self._options = options
         self._log = log
         self._runners = RunnerCache(options, log)
-        self._plans = make_plans(fun, options, self._runners, log)
+        self._plans = StepPlans(fun, options, self._runners, log)
         self._num_calls = 0
         # `CustomStep.restore` adds the states that come from a checkpoint other than the newest.
         self._earlier_states: list[RestoredState] = []
@@ -107,7 +101,7 @@ class StepCaller:
         with hiding_callers_mesh(self._options):
             cached = ahead_of_time.match(call, leaves, is_joined=False) if ahead_of_time else None
             cached = cached or self._runners.find_before_join(call, leaves, structure)
-            match = cached or self._plans.plan_call(call, leaves, structure)
+            match = cached or self._plan_call(call, leaves, structure)
             runner, results = self._execute(match, leaves, lambda: call, ahead_of_time)
         return runner.finish(call, results)
 
@@ -128,24 +122,20 @@ class StepCaller:
             self._report_progress(runner, leaves)
             runner, leaves = self._join_processes(runner, leaves, parse, ahead_of_time)
             misplaced = runner.find_misplaced(leaves)
-        compiled = self._plans.plan_memory(runner, leaves)
+        self._plans.plan_memory(runner, leaves)
         # The monitors warn if the workers' algorithm diverges.
         monitors = self._plans.monitors.get(runner.signature, ())
         for monitor in monitors:
             monitor.before_step()
         self._plans.is_mesh_in_use = True
         placed = runner.place(leaves, misplaced)
-        if runner.has_run:
-            results = runner.run(compiled.step, placed, replicates_scalars)
-        else:
-            # Only the first call checks for excessive communication. If the program fails,
-            # `call_first` retries with less memory, or without jdml's optimizations.
-            compiled.check_traffic(compiled.step.check_traffic)
-            results = compiled.call_first(
-                lambda program: runner.run(program, placed, replicates_scalars), placed
-            )
-            runner.has_run = True
-            self._plans.note_fallback(compiled)
+        planner = runner.planner
+        is_first_call = not planner.has_run
+        if is_first_call:
+            planner.check()
+        results = planner.call(lambda x: runner.run(x, placed, replicates_scalars), placed)
+        if is_first_call:
+            self._plans.note_fallback(planner)
         results = runner.leave_in_place(results, leaves, misplaced)
         if runner.spans_processes:
             processes.record_results(results)
@@ -170,14 +160,20 @@ class StepCaller:
             _, structure = flatten_call(call)
             cached = ahead_of_time.match(call, leaves, is_joined=True) if ahead_of_time else None
             cached = cached or self._runners.find_after_join(call, leaves, structure)
-            runner, _ = cached or self._plans.plan_call(call, leaves, structure)
+            runner, _ = cached or self._plan_call(call, leaves, structure)
         return runner, runner.sync_state(leaves)
 
-    def _compile(self, call: CallArguments) -> tuple[StepRunner, CompiledCustomStep]:
+    def _plan_call(
+        self, call: CallArguments, leaves: Sequence[Any], structure: CallStructure
+    ) -> RunnerMatch:
+        """Adds a runner for arguments that have none."""
+        return self._plans.plan_call(call, leaves, structure)
+
+    def _compile(self, call: CallArguments) -> tuple[StepRunner, CompiledProgram[Any]]:
         """Returns the runner and the program for a call without running it, as for ``lower``."""
         leaves, structure = flatten_call(call)
         cached = self._runners.find_exact(call, leaves, structure)
-        runner, _ = cached or self._plans.plan_call(call, leaves, structure)
+        runner, _ = cached or self._plan_call(call, leaves, structure)
         return runner, self._plans.plan_memory(runner, leaves)
 
     def _report_training(self, signature: ProgramSignature, leaves: Sequence[Any]) -> None:

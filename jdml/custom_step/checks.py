@@ -24,19 +24,18 @@ from jdml.custom_step.arguments import FlatStep
 from jdml.custom_step.gradient_call import find_gradient_calls
 from jdml.custom_step.layout import find_retyped_weight, get_first_device
 from jdml.custom_step.options import CALLER, JitOptions
-from jdml.custom_step.program import CustomProgram, ProgramSignature
-from jdml.custom_step.specs import count_batch_shards, get_mesh_sharding
+from jdml.custom_step.program import CustomFunction, ProgramSignature
+from jdml.custom_step.specs import get_mesh_sharding
 from jdml.custom_step.tasks import SiteTask, find_accumulation_obstacle, make_site_task
 from jdml.runtime.warn import warn_once_per_job
-from jdml.runtime.warning_categories import (
-    JdmlWarning,
-    NoEffectWarning,
-    PerformanceWarning,
-)
+from jdml.runtime.warning_categories import JdmlWarning, NoEffectWarning, PerformanceWarning
 from jdml.sharding.batches.samples import describe_idle_devices
 from jdml.sharding.mesh import WORKERS, get_batch_axes
 from jdml.step import unused_axes
 from jdml.step.calls.parameters import find_unknown_selectors, read_parameters
+from jdml.step.losses import count_batch_shards
+from jdml.step.program import StepProgram
+from jdml.step.state.zero import warn_of_unused_zero
 from jdml.step.user_mesh import check_same_devices, describe_new_types
 from jdml.tracing.walk import walk_equations
 from jdml.train.saving.worker_states import has_worker_dim
@@ -235,14 +234,14 @@ def warn_about_layout(signature: ProgramSignature) -> None:
 def _warn_of_unused_state_options(signature: ProgramSignature) -> None:
     analysis = signature.layout.analysis
     options = analysis.step.options
+    warn_of_unused_zero(options, signature.mesh.value, bool(options.workers))
     for name in options.state_options:
-        if name == "zero" and count_batch_shards(signature.layout.mesh.value) == 1:
-            reason = "no mesh axis shards the batch" + (" of a worker" if options.workers else "")
-        elif not analysis.optimizer_leaves and (name != "zero" or options.zero == 1):
-            reason = "the step updates its parameters without any state, such as moments"
-        else:
-            continue
-        warn_once_per_job(f"{CALLER}: {name}= is unused, because {reason}.", NoEffectWarning)
+        if not analysis.optimizer_leaves and (name != "zero" or options.zero == 1):
+            warn_once_per_job(
+                f"{CALLER}: {name}= is unused, because the step updates its parameters without any "
+                "state, such as moments.",
+                NoEffectWarning,
+            )
 
 
 def find_worker_results(step: FlatStep, leaves: Sequence[Any]) -> set[int]:
@@ -313,9 +312,9 @@ def warn_of_unused_donation(signature: ProgramSignature) -> None:
         )
 
 
-def warn_of_unused_axes(program: CustomProgram) -> None:
+def warn_of_unused_axes(program: StepProgram[CustomFunction]) -> None:
     """Warns about an axis of the user's mesh over which nothing is sharded."""
-    signature = program.signature
+    signature = program.function.signature
     user = signature.user_mesh
     analysis = signature.layout.analysis
     lacks_roles = user.axes_without_role and analysis.is_training

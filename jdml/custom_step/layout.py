@@ -11,7 +11,7 @@ teacher network, into that loss, so that it gets the same micro-batches.
 import dataclasses
 import math
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 import jax
 from jax.sharding import Mesh, NamedSharding
@@ -19,13 +19,11 @@ from jax.sharding import PartitionSpec as P
 
 from jdml.compiler.costs.layout import AXES as ALL_AXES
 from jdml.compiler.gradient_passes.auto_sharding.positions.search import find_positions
-from jdml.compiler.planning.costs import TaskCosts
 from jdml.compiler.planning.float8 import check_float8_device
 from jdml.compiler.planning.memory_errors import StepTooLargeError
 from jdml.compiler.planning.mesh import count_slices, get_fixed_sizes, resolve_mesh
 from jdml.compiler.planning.positions import NoPositionsError
-from jdml.compiler.planning.sharding_plan import choose_sharding
-from jdml.compiler.step_plan import Decision, StepPlan, fits_by_estimate
+from jdml.compiler.step_plan import Decision, fits_by_estimate
 from jdml.custom_step.analysis.dim_sources import DimsKey
 from jdml.custom_step.analysis.roles import StepAnalysis
 from jdml.custom_step.donation import with_step_advice
@@ -46,6 +44,7 @@ from jdml.sharding.mesh import SEQ, WORKERS
 from jdml.sharding.platforms import first_device
 from jdml.sharding.trees.divisibility import count_shards
 from jdml.sharding.user_mesh.roles import UserMesh, rename_spec
+from jdml.step.losses import PlannedLoss, plan_loss
 
 _MAX_REPLICATED_SHARE = 1 / 3
 """A step without a planned loss replicates its state up to this share of a device's memory."""
@@ -56,12 +55,7 @@ _MAX_EXAMPLE_SHARE = 1 / 4
 _TOO_LARGE_IN_LOSS = "the loss does not fit together with it"
 
 
-class PlannedLoss(NamedTuple):
-    """A loss with its cost models, and its plan without memory savings."""
-
-    task: SiteTask
-    plan: StepPlan
-    costs: TaskCosts
+SiteLoss = PlannedLoss[SiteTask]
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -78,17 +72,19 @@ class StepPlacement:
       notes: Messages on precision, kernels and annotations.
       store: Keeps the results of the searches for this step.
       offloaded: The leaves that are in host memory between steps.
+      has_annotated_specs: Whether annotations have replaced any of the inferred specs.
     """
 
     analysis: StepAnalysis
     mesh: Decision[Mesh]
     specs: list[P]
     result_specs: dict[int, P]
-    losses: list[PlannedLoss]
+    losses: list[SiteLoss]
     merged: MergedSites
     notes: list[str]
     store: PlanStore
     offloaded: frozenset[int] = frozenset()
+    has_annotated_specs: bool = False
 
 
 def choose_step_layout(
@@ -137,20 +133,30 @@ def choose_step_layout(
         losses, notes = _plan_losses(analysis, merged, options, mesh, leaves, store, is_first_plan)
     notes += describe_outer_precision(merged.step, analysis, {x.loss: x for x in merged.sites})
     mesh = losses[0].plan.mesh if losses else mesh or _choose_mesh_by_size(analysis, options)
-    specs, argument_notes = choose_specs(analysis, mesh.value, shardings, _collect_specs(losses))
+    chosen = choose_specs(analysis, mesh.value, shardings, _collect_specs(losses))
+    specs = chosen.specs
     losses = _with_pipelines(_with_final_specs(losses, analysis, specs), is_first_plan)
     if any(loss.plan.stages.value for loss in losses) and not analysis.step.tracer.fixes_types:
         # Shard the stored weights over `stage` too, unless the code relies on their Explicit types.
         staged = _collect_specs(losses)
         shardings = place_on_stages(analysis, mesh.value, shardings, staged)
-        specs, _ = choose_specs(analysis, mesh.value, shardings, staged)
+        specs = choose_specs(analysis, mesh.value, shardings, staged).specs
     specs = apply_zero(analysis, mesh.value, specs)
     losses = _with_final_specs(losses, analysis, specs)
     result_specs, result_notes = choose_result_specs(analysis, mesh.value)
-    notes += dict.fromkeys([*argument_notes, *result_notes])
+    notes += dict.fromkeys([*chosen.notes, *result_notes])
     offloaded = find_offloaded(analysis, mesh.value, leaves)
     return StepPlacement(
-        analysis, mesh, specs, result_specs, losses, merged, notes, store, offloaded
+        analysis,
+        mesh,
+        specs,
+        result_specs,
+        losses,
+        merged,
+        notes,
+        store,
+        offloaded,
+        chosen.has_annotated_specs,
     )
 
 
@@ -167,17 +173,15 @@ def with_written_losses(layout: StepPlacement) -> StepPlacement:
     return dataclasses.replace(layout, losses=losses, merged=written)
 
 
-def _with_pipelines(losses: Sequence[PlannedLoss], is_first_plan: bool) -> list[PlannedLoss]:
+def _with_pipelines(losses: Sequence[SiteLoss], is_first_plan: bool) -> list[SiteLoss]:
     updated = []
     for loss in losses:
         is_required = is_first_plan and loss is losses[0]
-        updated.append(
-            loss._replace(plan=with_pipeline_and_codec(loss.task, loss.plan, is_required))
-        )
+        updated.append(with_pipeline_and_codec(loss, is_required))
     return updated
 
 
-def _collect_specs(losses: Sequence[PlannedLoss]) -> dict[DimsKey, P]:
+def _collect_specs(losses: Sequence[SiteLoss]) -> dict[DimsKey, P]:
     """Returns the planned spec of each weight, which has the same key in every loss."""
     spec_by_key: dict[DimsKey, P] = {}
     for loss in reversed(losses):  # The spec from a larger loss wins.
@@ -192,8 +196,8 @@ def _count_axes(spec: P) -> int:
 
 
 def _with_final_specs(
-    losses: Sequence[PlannedLoss], analysis: StepAnalysis, specs: Sequence[P]
-) -> list[PlannedLoss]:
+    losses: Sequence[SiteLoss], analysis: StepAnalysis, specs: Sequence[P]
+) -> list[SiteLoss]:
     """Updates the plans, since annotations or existing shardings may override their specs."""
     spec_by_key = _collect_specs(losses)
     # A parameter wins over its moments, which count as weights if a later loss reads the update.
@@ -202,8 +206,7 @@ def _with_final_specs(
     updated = []
     for loss in losses:
         final = [spec_by_key[key] for key in loss.task.site.weights.values()]
-        decision = dataclasses.replace(loss.plan.specs, value=final)
-        updated.append(loss._replace(plan=dataclasses.replace(loss.plan, specs=decision)))
+        updated.append(loss.with_plan(specs=dataclasses.replace(loss.plan.specs, value=final)))
     return updated
 
 
@@ -220,20 +223,20 @@ def _plan_losses(
     leaves: Sequence[Any],
     store: PlanStore | None = None,
     is_first_plan: bool = False,
-) -> tuple[list[PlannedLoss], list[str]]:
+) -> tuple[list[SiteLoss], list[str]]:
     """Returns the plan of each loss, and their messages."""
-    losses: list[PlannedLoss] = []
+    losses: list[SiteLoss] = []
     notes = []
     for site in merged.sites:
         task = make_site_task(analysis, site, options)
         task = task.replace(is_for_example=is_first_plan and not losses)
         check_no_custom_pipeline(task, mesh)
         try:
-            task, plan, costs, site_notes = choose_sharding(task, leaves, mesh, store)
+            loss, site_notes = plan_loss(task, leaves, mesh, store)
         except StepTooLargeError as error:
             raise with_step_advice(with_outer_advice(error, merged), analysis) from None
-        mesh = plan.mesh  # Later losses must use the mesh of the first.
-        losses.append(PlannedLoss(task, plan, costs))
+        mesh = loss.plan.mesh  # Later losses must use the mesh of the first.
+        losses.append(loss)
         notes += site_notes
     return losses, notes
 

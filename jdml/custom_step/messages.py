@@ -19,7 +19,6 @@ from jdml.compiler.gradient_passes.auto_sharding.explain import Explanation, exp
 from jdml.compiler.planning.codec import describe_codec
 from jdml.compiler.planning.network import describe_network
 from jdml.compiler.planning.positions import describe_exchanges
-from jdml.compiler.reports.memory import MemoryKind
 from jdml.compiler.reports.messages import (
     describe_mesh,
     describe_rewrites,
@@ -30,15 +29,17 @@ from jdml.compiler.reports.unrolled_layers import describe_unrolled_layers
 from jdml.custom_step.analysis.roles import StepAnalysis
 from jdml.custom_step.analysis.used_gradients import find_used_gradients
 from jdml.custom_step.donation import describe_donation, list_leaves_to_donate
-from jdml.custom_step.memory import CompiledCustomStep
 from jdml.custom_step.planned_gradient import PlannedGradient
-from jdml.custom_step.program import CustomProgram, ProgramSignature
+from jdml.custom_step.program import CustomFunction, ProgramSignature
 from jdml.custom_step.specs import count_batch_shards, find_step_positions
+from jdml.custom_step.step_layout import find_mirrors
 from jdml.custom_step.workers.finite_guards import has_agreed_guards
 from jdml.runtime.wording import counted, format_bytes
 from jdml.sharding.batches.samples import describe_idle_devices
 from jdml.sharding.mesh import WORKERS
+from jdml.step.compile import CompiledProgram
 from jdml.step.explain import ExplainedLoss, ExplainedStep
+from jdml.step.program import StepProgram
 
 _NOTABLE_BYTES = 1e8
 """Avoidable copies are logged if they take at least this much memory on a device."""
@@ -161,49 +162,50 @@ def _describe_deep_loop(signature: ProgramSignature) -> list[str]:
     return describe_unrolled_layers(analysis.trace.jaxpr, mesh, is_loss=False)
 
 
-def describe_program(compiled: CompiledCustomStep) -> list[str]:
+def describe_program(compiled: CompiledProgram[CustomFunction]) -> list[str]:
     """Returns the messages of the second phase: rewrites, memory and the codec."""
     program = compiled.step
     _ = program.traced  # Tracing fills in the reports of the gradients.
     lines = []
-    for gradient in program.gradients:
+    for gradient in program.function.gradients:
         lines += describe_rewrites(gradient.plan)
-    lines += _describe_outer_code(program) + compiled.describe() + _describe_gradients(program)
+    lines += _describe_outer_code(program)
+    lines += compiled.describe() + _describe_gradients(program.function)
     return list(dict.fromkeys(lines))
 
 
-def _describe_outer_code(program: CustomProgram) -> list[str]:
+def _describe_outer_code(program: StepProgram[CustomFunction]) -> list[str]:
     """Describes the rewrites outside of the losses."""
-    lines = _describe_forward_positions(program)
+    lines = _describe_forward_positions(program.function)
     lines += describe_outer_attention(program)
-    lines += describe_forward_policy(program)
+    lines += describe_forward_policy(program.function)
     return lines
 
 
-def _describe_gradients(program: CustomProgram) -> list[str]:
+def _describe_gradients(function: CustomFunction) -> list[str]:
     """Describes the losses that cannot be split, and the codecs."""
     lines: list[str] = []
-    for gradient in program.gradients:
+    for gradient in function.gradients:
         lines += _describe_gradient(gradient)
         lines += describe_codec(gradient.task, gradient.plan)
     return lines
 
 
-def _describe_forward_positions(program: CustomProgram) -> list[str]:
+def _describe_forward_positions(function: CustomFunction) -> list[str]:
     """Describes what ``seq`` shards in a step without a loss, such as a prediction."""
-    if program.gradients:
+    if function.gradients:
         return []
-    positions = find_step_positions(program.signature.layout.analysis, program.mesh)
+    positions = find_step_positions(function.signature.layout.analysis, function.mesh)
     if positions is None:
         return []
-    return describe_exchanges(positions, [P()] * len(positions.graph.weights), program.mesh)
+    return describe_exchanges(positions, [P()] * len(positions.graph.weights), function.mesh)
 
 
-def describe_outer_attention(program: CustomProgram) -> list[str]:
+def describe_outer_attention(program: StepProgram[CustomFunction]) -> list[str]:
     """Describes the large attention outside of the losses, as in an evaluation or a rollout."""
     _ = program.traced  # Tracing fills in the report.
-    report = program.outer_passes.report
-    layout = program.signature.layout
+    report = program.function.outer_passes.report
+    layout = program.function.signature.layout
     num_devices = layout.mesh.value.size
     has_backward_pass = bool(layout.analysis.plain_gradient_lines)
     lines = []
@@ -214,15 +216,15 @@ def describe_outer_attention(program: CustomProgram) -> list[str]:
     return lines
 
 
-def describe_forward_policy(program: CustomProgram) -> list[str]:
+def describe_forward_policy(function: CustomFunction) -> list[str]:
     """Describes a step without gradients: its copy of the weights, and how it saves memory."""
-    analysis = program.signature.layout.analysis
+    analysis = function.signature.layout.analysis
     if analysis.is_training:
         return []
-    policy = program.policy
-    lines = list(_describe_copy(program.signature))
+    policy = function.policy
+    lines = list(_describe_copy(function.signature))
     if policy.accumulate > 1:
-        batch_size = program.signature.forward_batch_size
+        batch_size = function.signature.forward_batch_size
         lines.append(
             f"{analysis.step.name} takes {batch_size} examples in {policy.accumulate} "
             "micro-batches, with the same result"
@@ -266,53 +268,35 @@ def _describe_gradient(gradient: PlannedGradient) -> Iterator[str]:
         )
 
 
-def describe_for_report(compiled: CompiledCustomStep) -> ExplainedStep:
+def describe_for_report(compiled: CompiledProgram[CustomFunction]) -> ExplainedStep:
     """Returns what ``explain`` needs to know about a step."""
     program = compiled.step
     _ = program.traced  # Tracing fills in the reports of the gradients.
-    signature = program.signature
+    function = program.function
+    signature = function.signature
     analysis = signature.layout.analysis
     lines = describe_step_mesh(signature) + describe_layout(signature)
     # The line on the workers names the batch, and so does one on too few examples.
     if not signature.workers and not any("the examples are" in line for line in lines):
         lines.append(_describe_batch(signature))
-    if program.gradients and (outer_layers := signature.layout.merged.describe_outer_layers()):
+    if function.gradients and (outer_layers := signature.layout.merged.describe_outer_layers()):
         lines.append(outer_layers)
-    mirrors = _find_mirrors(analysis)
+    mirrors = find_mirrors(analysis)
     lines += _describe_mirrors(signature, mirrors)
-    if program.gradients and not analysis.params:
+    if function.gradients and not analysis.params:
         lines.append("the step creates its own weights, so only its losses are planned and sharded")
     weights = sorted(analysis.weights - mirrors.keys())
     copy = signature.copy
     return ExplainedStep(
         program=compiled,
-        mesh=program.mesh,
-        options=analysis.step.options,
-        xla_options=program.xla_options,
-        lower=program.lower,
-        argument_kinds=_list_argument_kinds(signature, weights),
         num_examples=_count_examples(signature),
-        losses=list(_iter_explained_losses(compiled)),
+        losses=list(_iter_explained_losses(function)),
         layout_lines=lines,
-        execution_lines=_describe_outer_code(program) + _describe_gradients(program),
+        execution_lines=_describe_outer_code(program) + _describe_gradients(function),
         weights=_explain_weights(signature, weights),
         has_gradients=analysis.is_training,
         copy_seconds=copy.seconds if copy and not copy.is_kept else 0.0,
     )
-
-
-def _find_mirrors(analysis: StepAnalysis) -> dict[int, int]:
-    """Returns leaf index → index of its parameter, for leaves such as the moments of Adam.
-
-    A *mirror* is not trained, and the step matches its dims one to one with a parameter's.
-    """
-    param_by_key = {analysis.get_dims_key(analysis.leaves[i]): i for i in sorted(analysis.params)}
-    mirrors = {}
-    for index in sorted((analysis.weights | analysis.optimizer_leaves) - analysis.params):
-        key = analysis.get_dims_key(analysis.leaves[index])
-        if key in param_by_key:
-            mirrors[index] = param_by_key[key]
-    return mirrors
 
 
 def _describe_mirrors(signature: ProgramSignature, mirrors: dict[int, int]) -> list[str]:
@@ -333,21 +317,6 @@ def _describe_mirrors(signature: ProgramSignature, mirrors: dict[int, int]) -> l
     return [f"{omitted}, which are sharded like the weights"]
 
 
-def _list_argument_kinds(signature: ProgramSignature, weights: Sequence[int]) -> list[MemoryKind]:
-    """Returns the kind of memory of each leaf, in the order of the program's arguments."""
-    analysis = signature.layout.analysis
-    kinds: dict[int, MemoryKind] = {}  # A later role replaces an earlier one.
-    kinds |= dict.fromkeys(analysis.changed_leaves | analysis.weights, "other state")
-    # A donated array with a batch dim is state, such as a cache.
-    kinds |= dict.fromkeys(signature.batch_dims.keys() - set(signature.donated), "batch")
-    kinds |= dict.fromkeys(weights, "weights")
-    kinds |= dict.fromkeys(analysis.optimizer_leaves, "optimizer state")
-    listed = [kinds.get(i, "other arguments") for i in signature.donated + signature.retained]
-    if copy := signature.copy:
-        listed += ["weights" if i in copy.in_place else "copy of the weights" for i in copy.passed]
-    return listed
-
-
 def _count_examples(signature: ProgramSignature) -> int | None:
     """Returns the size of the largest global batch, or None if the step's work is not one batch."""
     analysis = signature.layout.analysis
@@ -360,11 +329,11 @@ def _count_examples(signature: ProgramSignature) -> int | None:
     return max(signature.types[index].shape[dim] for index, dim in dims.items())
 
 
-def _iter_explained_losses(compiled: CompiledCustomStep) -> Iterator[ExplainedLoss]:
-    analysis = compiled.step.signature.layout.analysis
+def _iter_explained_losses(function: CustomFunction) -> Iterator[ExplainedLoss]:
+    analysis = function.signature.layout.analysis
     used = find_used_gradients(analysis.trace.jaxpr)
-    scope = "on each worker, " if compiled.step.signature.workers else ""
-    for site, gradient in zip(analysis.sites, compiled.step.gradients, strict=True):
+    scope = "on each worker, " if function.signature.workers else ""
+    for site, gradient in zip(analysis.sites, function.gradients, strict=True):
         exact = gradient.loss_gradient.exact_gradients  # those that bypass the codec
         yield ExplainedLoss(
             f"{scope}the loss at {site.line}",

@@ -15,8 +15,9 @@ import jax.numpy as jnp
 from jax.extend.core import JaxprEqn
 
 from jdml.custom_step.options import CALLER
-from jdml.custom_step.program import CustomProgram
+from jdml.custom_step.program import CustomFunction
 from jdml.step.nans import NanSearch, Symptom, Tags
+from jdml.step.program import StepProgram
 from jdml.step.quiet import without_nan_checks
 from jdml.step.state.offload import fetch_eagerly
 from jdml.tracing.interpret import bind, evaluate
@@ -26,15 +27,15 @@ from jdml.tracing.walk import is_float
 _TAGS = -1  # The search returns its tags under an index that no result of the step has.
 
 
-def run_checked(program: CustomProgram, leaves: Sequence[Any]) -> list[jax.Array]:
+def run_checked(program: StepProgram[CustomFunction], leaves: Sequence[Any]) -> list[jax.Array]:
     """Calls the program without donating the flattened arguments. All processes must do so.
 
     Raises:
       FloatingPointError: in every process, if a result has a value that JAX's flags forbid.
     """
-    text = f"{CALLER}: a result of {program.signature.layout.analysis.step.name} is not finite."
+    text = f"{CALLER}: a result of {program.layout.name} is not finite."
     symptom = Symptom(text, jax.debug_nans.value, jax.debug_infs.value)
-    donated, retained = program.signature.group_leaves(leaves)
+    donated, retained = program.function.signature.group_leaves(leaves)
     with without_nan_checks():
         results = program.jitted(list(map(jnp.copy, donated)), retained)
         # Simulated devices can deadlock if two programs with collectives are queued.
@@ -43,7 +44,7 @@ def run_checked(program: CustomProgram, leaves: Sequence[Any]) -> list[jax.Array
             return list(results)
     del results
     search = NanSearch([symptom])
-    tracked = _TrackedProgram(program, search)
+    tracked = _TrackedProgram(program.function, search)
     report = search.report(lambda: jax.jit(tracked.compute_tags)(list(leaves)))
     no_origin = "A second run was finite, so the codec or an optimization of XLA is the cause."
     raise FloatingPointError(report.text if report else f"{text}\n  {no_origin}")
@@ -55,15 +56,15 @@ def _shows_symptom(arrays: list[jax.Array], symptom: Symptom) -> jax.Array:
     return jnp.array([symptom.flag_forbidden(array).any() for array in floats]).any()
 
 
-class _TrackedProgram(CustomProgram):
+class _TrackedProgram(CustomFunction):
     """The step with its shardings and its memory policy, but with XLA's sum of the gradients.
 
     Tags cannot follow a value through gradient compression (a *codec*), or into the code that
     postpones that sum, so both are turned off.
     """
 
-    def __init__(self, program: CustomProgram, search: NanSearch) -> None:
-        super().__init__(program.signature, program.policy)
+    def __init__(self, program: CustomFunction, search: NanSearch) -> None:
+        super().__init__(program.signature, program.policy, program.xla_options)
         self._search = search
         for gradient in self.gradients:
             gradient.uses_codec = False

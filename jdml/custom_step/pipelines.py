@@ -15,9 +15,8 @@ from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from jdml._internals.meshes import MeshContext
-from jdml.compiler.planning.codec import choose_exchange
-from jdml.compiler.planning.pipeline import describe_pipeline, with_stages
-from jdml.compiler.step_plan import Decision, StepPlan
+from jdml.compiler.planning.pipeline import describe_pipeline
+from jdml.compiler.step_plan import Decision
 from jdml.custom_step.analysis.dim_sources import DimsKey
 from jdml.custom_step.analysis.roles import StepAnalysis
 from jdml.custom_step.gradient_call import FlatFunction, TracedLoss
@@ -26,6 +25,7 @@ from jdml.custom_step.tasks import SiteTask
 from jdml.sharding.annotations import list_spec_axes
 from jdml.sharding.user_mesh.replay import Replay
 from jdml.sharding.user_mesh.roles import UserMesh
+from jdml.step.losses import PlannedLoss
 
 
 def check_no_custom_pipeline(task: SiteTask, mesh: Decision[Mesh] | None) -> None:
@@ -37,25 +37,27 @@ def check_no_custom_pipeline(task: SiteTask, mesh: Decision[Mesh] | None) -> Non
         )
 
 
-def with_pipeline_and_codec(task: SiteTask, plan: StepPlan, is_required: bool) -> StepPlan:
+def with_pipeline_and_codec(
+    loss: PlannedLoss[SiteTask], is_required: bool
+) -> PlannedLoss[SiteTask]:
     """Completes a plan whose specs are final, except for the axis ``stage``.
 
     If the loss does not suit the options, this raises ``ValueError`` if ``is_required``, and
     otherwise adds a message to the plan.
     """
-    if not is_required:
-        task = task.replace(is_for_example=False)  # as for a batch with other shapes than the first
+    task = loss.task
     try:
-        plan = dataclasses.replace(plan, fsdp_exchange=choose_exchange(task, plan))
-        _check_has_batch(task, plan.mesh.value)
-        plan = with_stages(task, plan)
-        effects = describe_pipeline(task, plan)
+        _check_has_batch(task, loss.plan.mesh.value)
+        # Any other loss is treated like one for a batch with other shapes than the first.
+        planned = dataclasses.replace(loss, task=task.replace(is_for_example=is_required))
+        loss = dataclasses.replace(loss, plan=planned.with_pipeline_and_codec().plan)
+        effects = describe_pipeline(task, loss.plan)
     except ValueError as error:
         if is_required:
             raise
         reason = str(error).partition(": ")[2].partition(". ")[0]
         effects = (f"the loss at {task.site.line} gets no pipeline or fsdp_codec: {reason}",)
-    return dataclasses.replace(plan, stages=dataclasses.replace(plan.stages, effects=effects))
+    return loss.with_pipeline_messages(effects)
 
 
 def _check_has_batch(task: SiteTask, mesh: Mesh) -> None:

@@ -56,6 +56,7 @@ from jdml.step.gradients.config import GradientConfig, get_step_axes
 from jdml.step.gradients.interface import Gradient, GradientInputs, WeightLayout
 from jdml.step.gradients.loss_gradient import LossGradient
 from jdml.step.gradients.scaled import ScaledGradient
+from jdml.step.losses import get_gradient_settings
 from jdml.step.state.zero import choose_zero_specs
 from jdml.step.workers.chain import WorkerChain
 from jdml.step.workers.region import WorkerRegion
@@ -183,17 +184,13 @@ class PlannedGradient:
     ) -> LossGradient:
         task = self.task
         config = GradientConfig(
-            caller=task.caller,
+            **get_gradient_settings(task, self.plan),
             loss_fn=loss,
             loss_takes_state=True,
             given_mesh=self._mesh,
             batch_axes=self._batch_axes,
-            rules=task.options.rules,
-            sample_dims=task.sample_dims,
-            is_plain=self.plan.is_plain,
             overlaps_scans=self.overlaps_scans,
             accumulate=self._num_micro_batches,
-            loss_per_part=task.options.loss_per_part,
             if_inexact="whole batch",
             partial_axes=(WORKERS,) if self.uses_codec else (),
         )

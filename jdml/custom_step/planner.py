@@ -35,19 +35,15 @@ from jdml.custom_step.checks import (
 from jdml.custom_step.layout import StepPlacement, choose_step_layout
 from jdml.custom_step.meshes import find_state_mesh
 from jdml.custom_step.options import CALLER, JitOptions
-from jdml.custom_step.passed_batch import (
-    SHAPE_ERRORS,
-    Types,
-    analyze_step,
-    find_passed_batch,
-)
+from jdml.custom_step.passed_batch import SHAPE_ERRORS, Types, analyze_step, find_passed_batch
 from jdml.custom_step.program import ProgramSignature
-from jdml.custom_step.specs import count_batch_shards, get_mesh_sharding
+from jdml.custom_step.specs import get_mesh_sharding
 from jdml.custom_step.trace_reuse import TraceReuse
 from jdml.custom_step.workers.mapping import WorkerMapping, get_mesh_of_one_worker
 from jdml.sharding.mesh import WORKERS
 from jdml.sharding.multihost.batches import may_be_local
 from jdml.sharding.user_mesh.roles import UserMesh
+from jdml.step.losses import count_batch_shards
 from jdml.step.user_mesh import get_planner_mesh
 from jdml.tracing.primitives import get_primitive_name
 from jdml.tracing.walk import walk_equations

@@ -6,10 +6,9 @@ decided, and logs what is new. Planning has two phases:
 
 1. ``plan_call`` plans for arguments that exist, and ``plan_state`` for a state that ``step.init``
    is about to create. Both cache a *runner*, the object that calls the planned program.
-2. ``plan_memory`` chooses the program's *memory policy*, such as its micro-batches. This
-   compiles the step, so it is deferred until the program is needed. It may revise a mesh that the
-   first phase has just chosen. A call therefore runs it before its arguments move to that mesh, and
-   so does ``plan_state`` if the estimates are too close to settle the mesh.
+2. ``plan_memory`` lets the runner's ``StepPlanner`` compile the program, once that is needed. It
+   may revise a mesh that the first phase has just chosen, so a first call runs it before its
+   arguments move to that mesh.
 
 *Leaves* are the arrays of the flattened arguments. With ``workers=``, each data-parallel replica
 (*worker*) has its own copy of the state, and *methods* such as local SGD synchronize the copies.
@@ -24,25 +23,17 @@ from typing import Any
 import jax
 from jax.sharding import Mesh
 
-from jdml.compiler.planning.loop.stored import StoredPlan
-from jdml.compiler.planning.memory_errors import StepTooLargeError
+from jdml.compiler.planning.annotations import INFERRED_SPECS
 from jdml.compiler.planning.mesh_search import may_be_replaced
 from jdml.compiler.planning.network import warn_without_network
-from jdml.compiler.step_plan import (
-    Decision,
-    MemoryPolicy,
-    fits_by_estimate,
-    is_in_doubt,
-    is_revisable,
-)
+from jdml.compiler.step_plan import Decision, MemoryPolicy, is_in_doubt, is_revisable
 from jdml.custom_step import checks, messages
 from jdml.custom_step.arguments import FlatStep, flatten_call
 from jdml.custom_step.creation import PlannedState, TracedState
-from jdml.custom_step.memory import CompiledCustomStep, Replan, compile_custom_step
 from jdml.custom_step.meshes import check_worker_axis, find_given_mesh
 from jdml.custom_step.options import CALLER, JitOptions
 from jdml.custom_step.planner import get_planner_shardings, plan_step, plan_workers
-from jdml.custom_step.program import CustomProgram, ProgramSignature
+from jdml.custom_step.program import CustomFunction, ProgramSignature
 from jdml.custom_step.reading.planning import may_gain_from_copy, plan_reading
 from jdml.custom_step.runner import StepRunner
 from jdml.custom_step.runner_cache import RunnerCache, RunnerMatch
@@ -51,17 +42,14 @@ from jdml.custom_step.state_drafts import (
     draft_with_most_workers,
     draft_with_saved_workers,
 )
+from jdml.custom_step.step_layout import advising_on_size, lay_out
 from jdml.custom_step.step_log import StepLog
 from jdml.custom_step.workers.checks import check_workers
 from jdml.custom_step.workers.divergence import StepMonitor, find_monitors
 from jdml.custom_step.workers.loss_collectives import FlatWorkerStep
 from jdml.custom_step.workers.method_checks import check_methods, check_step_order
 from jdml.custom_step.workers.state_lookup import find_state_in_call
-from jdml.custom_step.workers.state_variation import (
-    StateArray,
-    WorkerStep,
-    register_state_arrays,
-)
+from jdml.custom_step.workers.state_variation import StateArray, WorkerStep, register_state_arrays
 from jdml.runtime.garbage import collecting_rarely
 from jdml.runtime.hosts import initialize
 from jdml.sharding.mesh import WORKERS
@@ -70,9 +58,17 @@ from jdml.sharding.user_mesh.roles import UserMesh
 from jdml.step.calls.arguments import CallArguments, parameter_positions
 from jdml.step.calls.leaves import list_nodes
 from jdml.step.calls.reader import CallStructure
+from jdml.step.compile import CompiledProgram
+from jdml.step.layout import StepLayout
+from jdml.step.options import OtherLayouts
+from jdml.step.planner import StepPlanner
+from jdml.step.program import StepProgram
 from jdml.step.tracebacks import with_short_tracebacks
 from jdml.step.user_mesh import get_planner_mesh
 from jdml.train.saving.saved_mesh import SavedMesh
+
+_LARGE_STATE_SHARE = 1 / 3
+"""An annotated state above this share of a device's memory is created only after compiling."""
 
 
 class StepPlans:
@@ -126,13 +122,18 @@ class StepPlans:
         self, call: CallArguments, leaves: Sequence[Any], structure: CallStructure
     ) -> RunnerMatch:
         """Plans a call for which the cache has no runner, and returns the new runner."""
-        has_trained = self._newest_training_mesh is not None
-        runner = StepRunner(self._plan_arguments(call, leaves), leaves)
-        if runner.signature.fallbacks or (not has_trained and _can_replan(runner.signature)):
-            compiled = self._compile_on_any_mesh(runner.signature, call, leaves)
-            if _has_new_mesh_or_batch(runner.signature, compiled):
-                runner = StepRunner(compiled.step.signature, leaves)
-            self._accept(runner, compiled)
+        signature = self._plan_arguments(call, leaves)
+        may_change = signature.fallbacks or self._can_replan(signature)
+        others = self._list_other_layouts(signature, call, leaves)
+        if not self._is_provisional(signature):
+            self._log_plan_and_keep_mesh(signature)
+        planner = self._make_planner(signature)
+        if may_change:
+            with advising_on_size(signature):
+                planner.compile(leaves, others)
+            signature = self._take_winner(signature, planner.program.function.signature)
+            self._accept(planner)
+        runner = StepRunner(signature, leaves, planner)
         self._runners.add(runner, call, leaves, structure)
         return runner, runner.find_misplaced(leaves)
 
@@ -163,65 +164,21 @@ class StepPlans:
                 draft = kept
         return self._accept_state(draft)
 
-    def plan_memory(self, runner: StepRunner, leaves: Sequence[Any]) -> CompiledCustomStep:
+    def plan_memory(
+        self, runner: StepRunner, leaves: Sequence[Any]
+    ) -> CompiledProgram[CustomFunction]:
         """Plans the memory of a runner's program, unless that has been done."""
-        if runner.compiled is not None:
-            return runner.compiled
-        with collecting_rarely(), _closing_traces(runner.signature):
-            compiled = self._compile(runner.signature, leaves, checked=runner.checked)
-        self._accept(runner, compiled)
+        planner = runner.planner
+        if planner.compiled is not None:
+            return planner.compiled
+        signature = runner.signature
+        with collecting_rarely(), _closing_traces(signature), advising_on_size(signature):
+            compiled = planner.compile(leaves)
+            planner.check_hosts()
+        self._accept(planner)
         return compiled
 
-    def note_fallback(self, compiled: CompiledCustomStep) -> None:
-        """Turns jdml's optimizations off for later programs, if this one has failed with them."""
-        self._fallback_reason = compiled.fallback_reason or self._fallback_reason
-
-    def _compile(
-        self,
-        signature: ProgramSignature,
-        leaves: Sequence[Any],
-        replan: Replan | None = None,
-        checked: StoredPlan | None = None,
-    ) -> CompiledCustomStep:
-        compiled = compile_custom_step(
-            signature, leaves, self._log.announce, replan, checked, self._fallback_reason
-        )
-        self.note_fallback(compiled)
-        return compiled
-
-    def _accept(self, runner: StepRunner, compiled: CompiledCustomStep) -> None:
-        """Gives a runner its program, and logs what is new about it."""
-        with collecting_rarely(), _closing_traces(runner.signature):
-            checks.warn_of_unused_donation(runner.signature)
-            if not self._logged_policies:
-                checks.warn_of_unused_axes(compiled.step)
-            if not runner.signature.layout.analysis.is_training:
-                self._log_evaluation(compiled.step)
-            elif compiled.step.policy not in self._logged_policies:
-                self._log(*messages.describe_program(compiled))
-                self._logged_policies.add(compiled.step.policy)
-        runner.compiled = compiled
-
-    def _compile_on_any_mesh(
-        self, signature: ProgramSignature, call: CallArguments, leaves: Sequence[Any]
-    ) -> CompiledCustomStep:
-        """Plans the memory of the first training program, which may change its mesh or batch."""
-
-        def replan(mesh: Decision[Mesh] | None, reading: int) -> ProgramSignature:
-            step = self._make_flat_step(call)
-            return plan_step(step, leaves, find_given_mesh(self._options), mesh, reading)
-
-        compiled = self._compile(signature, leaves, replan)
-        if self._is_provisional(signature) or _has_new_mesh_or_batch(signature, compiled):
-            self._log_plan_and_keep_mesh(compiled.step.signature)
-        return compiled
-
-    def _is_provisional(self, signature: ProgramSignature) -> bool:
-        """Checks for a plan that is not logged yet, because compiling may well replace its mesh."""
-        has_trained = self._newest_training_mesh is not None
-        return not has_trained and _can_replan(signature) and may_be_replaced(signature.mesh)
-
-    def plan_newest_memory(self) -> CompiledCustomStep:
+    def plan_newest_memory(self) -> CompiledProgram[CustomFunction]:
         """Returns the program of the newest plan."""
         if self._runners.newest is None:
             raise ValueError(
@@ -231,6 +188,83 @@ class StepPlans:
         # Live arrays reduce the memory budget unless they are the step's arguments. Those are
         # unknown here, so all live arrays count as arguments.
         return self.plan_memory(self._runners.newest, jax.live_arrays())
+
+    def note_fallback(self, planner: StepPlanner[Any]) -> None:
+        """Turns jdml's optimizations off for later programs, if this one has failed with them."""
+        self._fallback_reason = planner.fallback_reason or self._fallback_reason
+
+    def _make_planner(self, signature: ProgramSignature) -> StepPlanner[CustomFunction]:
+        layout = lay_out(signature)
+        return StepPlanner(layout, self._log.announce, fallback_reason=self._fallback_reason)
+
+    def _accept(self, planner: StepPlanner[CustomFunction]) -> None:
+        """Logs what is new about a compiled program."""
+        program = planner.program
+        signature = program.function.signature
+        self.note_fallback(planner)
+        with collecting_rarely(), _closing_traces(signature):
+            planner.check_hosts()
+            if planner.is_from_cache:
+                name = program.layout.name
+                self._log.announce(f"the plan of {name} comes from the compilation cache")
+            checks.warn_of_unused_donation(signature)
+            if not self._logged_policies:
+                checks.warn_of_unused_axes(program)
+            if not signature.layout.analysis.is_training:
+                self._log_evaluation(program)
+            elif program.policy not in self._logged_policies:
+                self._log(*messages.describe_program(planner.compile()))
+                self._logged_policies.add(program.policy)
+
+    def _can_replan(self, signature: ProgramSignature) -> bool:
+        """Checks whether compiling may choose another mesh, other specs or another batch."""
+        if self._newest_training_mesh is not None or signature.workers:
+            return False
+        has_choice = signature.layout.has_annotated_specs or signature.num_readings > 1
+        return is_revisable(signature.mesh) or has_choice
+
+    def _list_other_layouts(
+        self, signature: ProgramSignature, call: CallArguments, leaves: Sequence[Any]
+    ) -> OtherLayouts[CustomFunction]:
+        """Returns the layouts that may replace that of the first training program."""
+        if not self._can_replan(signature):
+            return OtherLayouts()
+
+        def replan(
+            mesh: Decision[Mesh] | None, reading: int = signature.reading, **changes: Any
+        ) -> StepLayout[CustomFunction]:
+            options = dataclasses.replace(self._options, **changes)
+            step = self._make_flat_step(call, options)
+            return lay_out(plan_step(step, leaves, find_given_mesh(options), mesh, reading))
+
+        variants: dict[str, Callable[[], StepLayout[CustomFunction]]] = {}
+        if signature.num_readings > 1:  # There are at most two.
+            variants["other reading"] = functools.partial(replan, None, 1 - signature.reading)
+        are_likely = bool(variants)
+        if signature.layout.has_annotated_specs and self._options.limits_memory:
+            variants[INFERRED_SPECS] = functools.partial(
+                replan, signature.mesh, annotations_fit=False
+            )
+            devices = list(signature.mesh.value.devices.flat)
+            state_bytes = lay_out(signature).state_bytes
+            are_likely |= state_bytes > _LARGE_STATE_SHARE * self._options.budget(devices).usable
+        # The first loss has chosen the mesh, so only its estimates can choose another.
+        sizes = [loss.task.site.activation_bytes for loss in signature.layout.losses]
+        may_move = is_revisable(signature.mesh) and sizes and sizes[0] == max(sizes)
+        return OtherLayouts(replan if may_move else None, variants, are_likely)
+
+    def _take_winner(self, first: ProgramSignature, final: ProgramSignature) -> ProgramSignature:
+        """Returns the planner's final signature, and logs it if that is still due."""
+        has_changed = final.shardings != first.shardings or final.reading != first.reading
+        if has_changed or final.copy is not first.copy or self._is_provisional(first):
+            self._log_plan_and_keep_mesh(final)
+        if not final.layout.analysis.step.options.annotations_fit:
+            self._options = dataclasses.replace(self._options, annotations_fit=False)
+        return final
+
+    def _is_provisional(self, signature: ProgramSignature) -> bool:
+        """Checks for a plan that is not logged yet, because compiling may well replace its mesh."""
+        return self._can_replan(signature) and may_be_replaced(signature.mesh)
 
     def _plan_arguments(self, call: CallArguments, leaves: Sequence[Any]) -> ProgramSignature:
         initialize()
@@ -249,8 +283,6 @@ class StepPlans:
             signature = plan_step(step, leaves, given, self._newest_training_mesh)
             shardings = get_planner_shardings(signature.layout.analysis.step, leaves)
             signature = plan_reading(signature, leaves, shardings)
-        if not self._is_provisional(signature):
-            self._log_plan_and_keep_mesh(signature)
         return signature
 
     def _draft_state(
@@ -288,36 +320,24 @@ class StepPlans:
         """Makes a draft the step's newest plan, and logs what is new about it."""
         traced, signature, call, state_indices, self._state_array_by_path = draft
         leaves, structure = flatten_call(call)
-        has_trained = self._newest_training_mesh is not None
-        checked = None
-        # Compiling may still change the mesh, or which data is the batch (the *reading*). That must
-        # be settled before the state is created with its shardings.
-        is_uncertain = is_in_doubt(signature.mesh) or signature.num_readings > 1
-        should_fit = fits_by_estimate(signature.layout.mesh)
+        # Compiling may still change the mesh, the specs, or which data is the batch. That must be
+        # settled before the state is created with its shardings.
+        others = self._list_other_layouts(signature, call, leaves)
+        is_uncertain = is_in_doubt(signature.mesh) or others.are_likely
         if not (is_uncertain and self._is_provisional(signature)):
             self._log_plan_and_keep_mesh(signature)
-        if not has_trained and _can_replan(signature) and is_uncertain:
-            try:
-                compiled = self._compile_on_any_mesh(signature, call, leaves)
-            except StepTooLargeError:
-                if not should_fit:  # Otherwise the first call rejects it, as on any other mesh.
-                    raise
-                if self._is_provisional(signature):
-                    self._log_plan_and_keep_mesh(signature)
-            else:
-                checked = compiled.stored
-                if _has_new_mesh_or_batch(signature, compiled):
-                    signature = compiled.step.signature
-        elif not should_fit:  # A refusal must come before the state is created.
-            checked = self._compile(signature, leaves).stored
+        planner = self._make_planner(signature)
+        with advising_on_size(signature):
+            may_have_changed = planner.settle(leaves, others)
+        final = planner.program.function.signature if may_have_changed else signature
+        signature = self._take_winner(signature, final)
+        self.note_fallback(planner)
         if signature.traces:
             signature.traces.forget()  # The first call must read Python's globals anew.
         for method in traced.methods:
             self._log(*method.description.notes)
         if not may_gain_from_copy(signature):  # Otherwise the first call plans that copy.
-            runner = StepRunner(signature, leaves)
-            runner.checked = checked
-            self._runners.add(runner, call, leaves, structure)
+            self._runners.add(StepRunner(signature, leaves, planner), call, leaves, structure)
         # These are the parameters that the step changes after a method, such as by a projection.
         overridden = check_methods(signature, traced.methods) if signature.workers else set()
         return PlannedState(traced, signature, state_indices, overridden)
@@ -351,9 +371,9 @@ class StepPlans:
         self.monitors[signature] = find_monitors(worker_step)
         return signature
 
-    def _make_flat_step(self, call: CallArguments) -> FlatStep:
+    def _make_flat_step(self, call: CallArguments, options: JitOptions | None = None) -> FlatStep:
         """Returns the user's step as a function of this call's leaves."""
-        options = self._options
+        options = options or self._options
         if options.donate != "none":
             # The first argument may be passed by keyword, after another one.
             positions = self._parameters
@@ -366,13 +386,13 @@ class StepPlans:
             return FlatWorkerStep(self._function, options, call)
         return FlatStep(self._function, options, call)
 
-    def _log_evaluation(self, program: CustomProgram) -> None:
+    def _log_evaluation(self, program: StepProgram[CustomFunction]) -> None:
         # A sampler may be planned for many lengths, each of which would give another message.
         if not self._has_logged_attention:
             lines = messages.describe_outer_attention(program)
             self._log(*lines)
             self._has_logged_attention = bool(lines)
-        self._log(*messages.describe_forward_policy(program))
+        self._log(*messages.describe_forward_policy(program.function))
 
     def _log_plan_and_keep_mesh(self, signature: ProgramSignature) -> None:
         checks.check_model_meshes(signature)
@@ -399,18 +419,6 @@ class StepPlans:
             if not evaluates_on_existing_mesh or user.axes_without_role:
                 self._log(*messages.describe_step_mesh(signature))
         self._log(*messages.describe_layout(signature))
-
-
-def _can_replan(signature: ProgramSignature) -> bool:
-    """Checks whether the planner's loop may choose another mesh, or another batch."""
-    return not signature.workers and (is_revisable(signature.mesh) or signature.num_readings > 1)
-
-
-def _has_new_mesh_or_batch(signature: ProgramSignature, compiled: CompiledCustomStep) -> bool:
-    final = compiled.step.signature
-    if final.copy is not signature.copy:
-        return True
-    return final.mesh.value != signature.mesh.value or final.reading != signature.reading
 
 
 def _closing_traces(signature: ProgramSignature) -> contextlib.AbstractContextManager[Any]:

@@ -1,4 +1,4 @@
-"""Builds a ``jdml.jit`` program, for a layout and a *memory policy* (micro-batches, remat, chunks).
+"""The code of a ``jdml.jit`` step, for a layout and a memory policy (micro-batches, remat, chunks).
 
 The step is traced again, unless the planner's trace is valid on the mesh. Before the compiler's
 step passes run, its losses get their final form: code around a loss, such as a teacher, moves into
@@ -24,31 +24,20 @@ from jax.extend.core import Jaxpr
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from jdml.compiler import dumps
 from jdml.compiler.drivers.activations import ActivationSharder
 from jdml.compiler.drivers.forward import ForwardPasses, run_in_micro_batches
 from jdml.compiler.drivers.loss import get_option_settings
-from jdml.compiler.gradient_passes.accumulation.split import CutReport
 from jdml.compiler.loss_passes.attention.report import AttentionReport
 from jdml.compiler.passes import StepSettings, run_step_passes
-from jdml.compiler.pipeline.intra_stage_sharding import check_compiled
 from jdml.compiler.planning.attention import MIN_LENGTH
-from jdml.compiler.planning.planned_step import get_compile_context, get_compiler_options
 from jdml.compiler.planning.positions import shards_positions
 from jdml.compiler.step_passes.overlap.barriers import OverlapSettings, can_overlap
 from jdml.compiler.step_passes.overlap.scans import can_overlap_scans
 from jdml.compiler.step_plan import Decision, FusedAttention, MemoryPolicy
-from jdml.compiler.task import LossTask
 from jdml.compiler.xla_options import CompilerOptions
 from jdml.custom_step.analysis.sites import LossSite
-from jdml.custom_step.analysis.used_gradients import (
-    find_exchanged_paths,
-    find_used_gradients,
-)
-from jdml.custom_step.debugging import (
-    check_ordered_effects,
-    with_one_callback_per_worker,
-)
+from jdml.custom_step.analysis.used_gradients import find_exchanged_paths, find_used_gradients
+from jdml.custom_step.debugging import check_ordered_effects, with_one_callback_per_worker
 from jdml.custom_step.gradient_call import (
     FlatFunction,
     TracedLoss,
@@ -69,17 +58,15 @@ from jdml.custom_step.trace_reuse import TraceReuse
 from jdml.custom_step.workers.draws import with_independent_draws
 from jdml.custom_step.workers.mapping import WorkerMapping
 from jdml.custom_step.workers.method_wires import connect_methods
-from jdml.runtime.optimizing import traced_without_optimizations
+from jdml.sharding.annotations import list_spec_axes
 from jdml.sharding.batches.results import without_uneven_shards
 from jdml.sharding.mesh import SEQ, WORKERS
-from jdml.sharding.programs.unreadable import skipped_if_unreadable
 from jdml.sharding.trees.divisibility import count_shards
 from jdml.sharding.user_mesh.caller import choose_result_mesh
 from jdml.sharding.user_mesh.roles import UserMesh, rename_spec
 from jdml.step.gradients.config import get_step_axes
-from jdml.step.quiet import without_nan_checks
+from jdml.step.gradients.loss_gradient import LossGradient
 from jdml.step.state.offload import HOST, fetch_from_host, send_to_host
-from jdml.step.workers.traffic import log_heavy_loss_traffic
 from jdml.tracing.call import trace_call
 from jdml.tracing.interpret import evaluate
 from jdml.tracing.walk import get_shape
@@ -216,33 +203,30 @@ class ProgramSignature:
         return self.workers is None or index in self.workers.stacked
 
 
-class CustomProgram:
-    """The jitted step, as a function of :meth:`ProgramSignature.group_leaves`.
+class CustomFunction:
+    """The user's step as a function of :meth:`ProgramSignature.group_leaves`.
 
     Attributes:
       gradients: The planned gradient of each loss, in the order of the layout.
       outer_passes: Rewrites the code outside of these losses.
     """
 
-    def __init__(self, signature: ProgramSignature, policy: MemoryPolicy) -> None:
+    def __init__(
+        self, signature: ProgramSignature, policy: MemoryPolicy, xla_options: CompilerOptions
+    ) -> None:
         self.signature = signature
         self.mesh = signature.mesh.value
         self._analysis = signature.layout.analysis
         self._options = self._analysis.step.options
         self.policy = policy
-        tasks = [loss.task for loss in signature.layout.losses]
-        xla_options = get_compiler_options(self._options, self.mesh, policy, tasks)
-        self.xla_options = CompilerOptions(xla_options, self.mesh)
-        overlaps_scans = can_overlap_scans(xla_options)
+        self.xla_options = xla_options
+        overlaps_scans = can_overlap_scans(xla_options.given)
         self.gradients: list[PlannedGradient] = []
         for loss in signature.layout.losses:
             plan = loss.plan.with_policy(policy)
             self.gradients.append(PlannedGradient(loss.task, plan, self.mesh, overlaps_scans))
         _, self._batch_axes = get_step_axes(self.mesh, bool(signature.workers))
-        # Sharding the reshapes of a single example would only add collectives to a decoding step.
-        is_single = self._analysis.batch_size == 1 and self._analysis.inner_batch_size == 1
-        activation_axes = () if signature.copy and is_single else self._batch_axes
-        self._outer_activations = ActivationSharder(self.mesh, activation_axes, self._options.rules)
+        self._outer_activations = self._make_outer_sharder()
         # In a training step, `cast_outer_layers` casts the layers, but not the optimizer.
         has_precision = self._analysis.is_training or signature.copy is not None
         settings = get_option_settings(self._options)
@@ -251,73 +235,57 @@ class CustomProgram:
             settings, fusion, self.mesh, not self._has_rules_for_seq, has_precision
         )
 
-    @functools.cached_property
-    def jitted(self) -> Any:
-        """The function that returns the results in ``signature.result_shardings``, as a list."""
+    def _make_outer_sharder(self) -> ActivationSharder:
+        analysis = self._analysis
+        options = self._options
+        if not analysis.step.is_planned:
+            # Plain data parallelism has no conflict between the axes of weights and of activations.
+            specs = map(self.signature.layout.specs.__getitem__, self._list_outer_weights())
+            weight_axes = {axis for spec in specs for axis in list_spec_axes(spec)}
+            return ActivationSharder(
+                self.mesh,
+                analysis.step.get_batch_axes(self.mesh),
+                options.rules,
+                options.constrain_activations,
+                only_if_needed=count_shards(weight_axes, self.mesh) == 1,
+            )
+        # Sharding the reshapes of a single example would only add collectives to a decoding step.
+        is_single = analysis.batch_size == 1 and analysis.inner_batch_size == 1
+        axes = () if self.signature.copy and is_single else self._batch_axes
+        return ActivationSharder(self.mesh, axes, options.rules)
+
+    def _list_outer_weights(self) -> list[int]:
+        """Returns the leaves that the passes take for weights; ``jit_step`` gives all state."""
+        analysis = self._analysis
+        if analysis.step.is_planned:
+            return sorted(analysis.weights)
+        return [index for index in range(len(analysis.leaves)) if index not in analysis.batch_dims]
+
+    def __call__(self, donated: list[Any], retained: list[Any]) -> list[Any]:
+        """Returns the results in ``signature.result_shardings``, as a list."""
         signature = self.signature
-        returned = list(signature.result_shardings)
-        shardings = list(signature.result_shardings.values())
+        shardings = signature.result_shardings
+        leaves = signature.fetch_from_host(signature.ungroup_leaves(donated, retained))
+        if signature.workers:
+            results = signature.workers.run(self._compute_results, leaves, list(shardings))
+        else:
+            results = self._compute_results(leaves)
+            unpinned = {index: results[index] for index in shardings if not shardings[index]}
+            results |= without_uneven_shards(unpinned, self.mesh, self._list_batch_sizes())
+        return send_to_host([results[index] for index in shardings], list(shardings.values()))
 
-        def step(donated: list[Any], retained: list[Any]) -> list[Any]:
-            leaves = signature.ungroup_leaves(donated, retained)
-            leaves = signature.fetch_from_host(leaves)
-            if signature.workers:
-                results = signature.workers.run(self._compute_results, leaves, returned)
-            else:
-                results = self._compute_results(leaves)
-                unpinned = {j: results[j] for j in returned if not signature.result_shardings[j]}
-                results |= without_uneven_shards(unpinned, self.mesh, self._list_batch_sizes())
-            return send_to_host([results[index] for index in returned], shardings)
+    @property
+    def loss_gradients(self) -> list[LossGradient]:
+        """The gradients of the losses, beginning with the one that has the most activations."""
+        gradients = sorted(self.gradients, key=lambda x: -x.task.site.activation_bytes)
+        return [gradient.loss_gradient for gradient in gradients]
 
-        step.__name__ = self._analysis.step.name  # for profiles and logs
-        function = step if self.policy.is_optimized else traced_without_optimizations(step)
-        return jax.jit(
-            dumps.as_program(function, step.__name__),
-            out_shardings=shardings,
-            donate_argnums=0,
-            compiler_options=self.xla_options.passed or None,
-        )
-
-    @functools.cached_property
-    def traced(self) -> jax.stages.Traced:
-        """The trace for the signature's types. Calls reuse it, and its compiled program."""
-        # Under `jax_debug_nans`, JAX would ignore the donation that the plan relies on.
-        with get_compile_context(self.mesh), without_nan_checks():
-            return self.jitted.trace(*self.signature.group_leaves(self.signature.abstract_inputs))
-
-    def lower(self) -> jax.stages.Lowered:
-        """Lowers the step for the signature's types."""
-        with get_compile_context(self.mesh):
-            return self.traced.lower()
-
-    def with_policy(self, policy: MemoryPolicy) -> CustomProgram:
-        return CustomProgram(self.signature, policy)
-
-    def get_split_report(self, task: LossTask) -> CutReport | None:
-        """Returns how the trace has split a loss into micro-batches, if it has."""
-        for gradient in self.gradients:
-            report = gradient.loss_gradient.split_report
-            if gradient.task is task and report and report.is_exact:
-                return report
-        return None
-
-    def check_hosts(self) -> None:
-        """Raises ``ValueError`` in every process unless all would compile this program."""
-        self.xla_options.check_hosts(CALLER, self.lower)
-
-    def check_traffic(self) -> bool:
+    def check_traffic(self, compile: Callable[[], jax.stages.Compiled]) -> bool:
         """Reports excessive communication; returns True if a complete check has found none."""
-        compile = functools.cache(lambda: self.lower().compile())
-        if self._has_pipeline:
-            with skipped_if_unreadable(
-                "the pipeline is not checked for collectives that would hang"
-            ):
-                check_compiled(compile, self.mesh, "stage")
-        compressed = [gradient for gradient in self.gradients if gradient.uses_codec]
-        if compressed:
-            log_heavy_loss_traffic(compile(), compressed[0].loss_gradient, f"workers={WORKERS!r}")
         # Compare the bytes sent with a lower bound, which is known only if a single sharding pass
         # has seen each matmul exactly once.
+        if not self._analysis.step.is_planned:
+            return self._outer_activations.check(compile)
         if not self.gradients:
             # A short last batch is not sharded, and after a loop the pass has seen only the end.
             num_shards = count_shards(self._batch_axes, self.mesh)
@@ -328,19 +296,14 @@ class CustomProgram:
             (gradient,) = self.gradients
             if not gradient.task.site.is_in_loop:
                 loss = gradient.loss_gradient
-                is_usual = loss.activations.check(compile, micro_batches=loss.config.accumulate)
-                return is_usual and not compressed
+                return loss.activations.check(compile, micro_batches=loss.config.accumulate)
         return False
-
-    @property
-    def _has_pipeline(self) -> bool:
-        return any(gradient.plan.stages.value for gradient in self.gradients)
 
     @property
     def _can_overlap(self) -> bool:
         """Whether the gradients' all-reduces can run during the backward pass."""
-        if self._has_pipeline:  # It sums its gradients after its loop.
-            return False
+        if any(gradient.plan.stages.value for gradient in self.gradients):
+            return False  # A pipeline sums its gradients after its loop.
         if self._options.precision == "float16":  # An overflow in any gradient discards them all.
             return False
         num_replicas = self.mesh.shape.get(WORKERS, 1)
@@ -388,6 +351,8 @@ class CustomProgram:
         self, jaxpr: Jaxpr, leaves: list[Any], overlap: OverlapSettings | None = None
     ) -> dict[int, Any]:
         """Evaluates the step with all passes, and returns its results by index."""
+        if not self._analysis.step.is_planned:
+            return dict(enumerate(self._evaluate_outside_losses(jaxpr, leaves)))
         check_ordered_effects(jaxpr, self.mesh.size)
         if self.signature.copy:
             return self._run_on_copy(self.signature.copy, jaxpr, leaves)
@@ -478,7 +443,7 @@ class CustomProgram:
         analysis = self._analysis
         # The passes take the weights as the first argument, and the batch as the second.
         others = dict(enumerate(leaves))
-        weights = {index: others.pop(index) for index in sorted(analysis.weights)}
+        weights = {index: others.pop(index) for index in self._list_outer_weights()}
         batch = {index: others.pop(index) for index in sorted(analysis.batch_dims)}
         specs = [self.signature.layout.specs[index] for index in weights]
         if self.signature.splits_inner_batch:
@@ -500,7 +465,8 @@ class CustomProgram:
         policy = self.policy
         if analysis.is_training:  # The micro-batches and the chunks are for the losses.
             policy = MemoryPolicy(stores_scores=policy.stores_scores)
-        if analysis.outer_contractions and not analysis.plain_gradient_lines:
+        has_layers = analysis.outer_contractions and not analysis.plain_gradient_lines
+        if has_layers and analysis.step.is_planned:
             step = self.outer_passes.apply(step, policy)
         if policy.accumulate > 1 and not batch:
             # For a step that draws its examples, this unused array tells their number.

@@ -15,13 +15,10 @@ from jax.sharding import NamedSharding
 
 from jdml._internals.host_arrays import is_host_value, put_host_values
 from jdml._internals.meshes import relabel_array
-from jdml._internals.pallas import import_mosaic
-from jdml.compiler.planning.loop.stored import StoredPlan
 from jdml.custom_step.arguments import LeafTypes, get_leaf_types
-from jdml.custom_step.memory import CompiledCustomStep
 from jdml.custom_step.nans import run_checked
 from jdml.custom_step.processes import ProcessArguments, WorkerScalars
-from jdml.custom_step.program import CustomProgram, ProgramSignature
+from jdml.custom_step.program import ProgramSignature
 from jdml.custom_step.reading.copy import WeightCopy
 from jdml.custom_step.reading.roles import find_model_leaves
 from jdml.custom_step.specs import get_mesh_sharding
@@ -31,6 +28,8 @@ from jdml.sharding.multihost.arrays import is_deleted, is_global, spans_all_proc
 from jdml.sharding.platforms import platform
 from jdml.step.calls.arguments import CallArguments
 from jdml.step.calls.donation import copy_aliased_arrays
+from jdml.step.planner import StepPlanner
+from jdml.step.program import StepProgram
 from jdml.step.state.offload import HOST, move_array
 from jdml.train.saving.worker_states import follow_worker_state
 
@@ -50,11 +49,10 @@ class StepRunner:
     Args:
       signature: The types and shardings of the program's inputs and outputs.
       leaves: The leaves for which it was planned. They are not retained.
+      planner: Compiles and calls that program.
 
     Attributes:
-      compiled: The program in a form that fits in memory; None until ``StepPlans`` sets it.
-      checked: The settings that were found to fit before the state was created, if any.
-      has_run: Whether the program has been called. ``calling`` sets it.
+      executable: If set, it is called in place of the planner's program.
       global_types: The shapes and dtypes of the leaves, with the batch of all processes.
       spans_processes: Whether the mesh has devices of other processes.
       processes: Joins the batches of those processes, and synchronizes their state.
@@ -62,14 +60,14 @@ class StepRunner:
         scalars. This makes them readable in every process.
     """
 
-    def __init__(self, signature: ProgramSignature, leaves: Sequence[Any]) -> None:
+    def __init__(
+        self, signature: ProgramSignature, leaves: Sequence[Any], planner: StepPlanner[Any]
+    ) -> None:
         mesh = signature.mesh.value
-        if platform(mesh) == "tpu":
-            import_mosaic()
         analysis = signature.layout.analysis
         self.signature = signature
-        self.compiled: CompiledCustomStep | None = None
-        self.checked: StoredPlan | None = None
+        self.planner = planner
+        self.executable: jax.stages.Compiled | None = None
         self.global_types = get_leaf_types(signature.types)
         self.spans_processes = spans_all_processes(mesh)
         self.processes = ProcessArguments(signature)
@@ -89,7 +87,6 @@ class StepRunner:
                 self._data_specs[index] = jax.typeof(leaves[index]).sharding.spec
         self._result_structure: Any = jax.tree.structure(analysis.trace.results)
         self._result_positions = _locate_results(signature)
-        self.has_run = False
         # `successors` maps each leaf of the state to the result with its new value.
         self._read_only = analysis.weights - analysis.successors.keys()
         self._trains = analysis.is_training
@@ -144,7 +141,7 @@ class StepRunner:
 
     def sync_state(self, leaves: list[Any]) -> list[Any]:
         """Gives all processes the state of the first."""
-        if self.has_run and self._is_state_in_sync(leaves):
+        if self.planner.has_run and self._is_state_in_sync(leaves):
             return leaves
         return self.processes.sync_state(leaves)
 
@@ -208,7 +205,7 @@ class StepRunner:
         return index in self._moved and self._moved[index].original() is leaf
 
     def run(
-        self, program: CustomProgram, leaves: Sequence[Any], replicates_scalars: bool
+        self, program: StepProgram[Any], leaves: Sequence[Any], replicates_scalars: bool
     ) -> list[Any]:
         """Calls a program on placed leaves, and returns the leaves of the step's results."""
         signature = self.signature
@@ -224,7 +221,7 @@ class StepRunner:
         if jax.debug_nans.value or jax.debug_infs.value:
             computed = run_checked(program, inputs)
         else:
-            computed = program.jitted(*signature.group_leaves(inputs))
+            computed = (self.executable or program.jitted)(*signature.group_leaves(inputs))
         if self._limits_queue and computed:
             self._last_result = computed[self._smallest_result]
         if replicates_scalars:

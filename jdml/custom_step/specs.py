@@ -17,7 +17,7 @@ which has the same devices, but standard axis names such as "data" and "fsdp".
 
 import functools
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 from jax.sharding import Mesh, NamedSharding
@@ -31,8 +31,11 @@ from jdml.compiler.gradient_passes.auto_sharding.weight_sharding import (
     has_weight_axis,
 )
 from jdml.compiler.planning.annotations import (
+    TOO_LARGE,
     ModelAnnotations,
+    describe_ignored_annotations,
     describe_unused_rule_axes,
+    is_same_layout,
     list_own_axes,
 )
 from jdml.compiler.planning.positions import shards_positions
@@ -42,9 +45,9 @@ from jdml.sharding.batches.samples import make_batch_spec
 from jdml.sharding.mesh import SEQ, WORKERS, get_batch_axes
 from jdml.sharding.rules import Rules
 from jdml.sharding.specs import specs as specs_by_rules
-from jdml.sharding.trees.divisibility import count_shards
 from jdml.sharding.user_mesh.explicit import with_auto_axes
 from jdml.sharding.user_mesh.roles import UserMesh, rename_spec
+from jdml.step.losses import count_batch_shards
 
 
 def get_mesh_sharding(array: Any) -> NamedSharding | None:
@@ -53,11 +56,6 @@ def get_mesh_sharding(array: Any) -> NamedSharding | None:
     if not (isinstance(sharding, NamedSharding) and isinstance(sharding.mesh, Mesh)):
         return None
     return sharding.update(mesh=with_auto_axes(sharding.mesh))
-
-
-def count_batch_shards(mesh: Mesh) -> int:
-    """Returns the number of shards of a batch that the mesh divides."""
-    return count_shards(get_batch_axes(mesh), mesh)
 
 
 def find_step_positions(analysis: StepAnalysis, mesh: Mesh) -> Positions | None:
@@ -82,12 +80,20 @@ def choose_batch_specs(analysis: StepAnalysis, mesh: Mesh) -> dict[int, P]:
     return specs
 
 
+class ChosenSpecs(NamedTuple):
+    """The spec of each leaf, with messages, and whether annotations have overridden the planner."""
+
+    specs: list[P]
+    notes: list[str]
+    has_annotated_specs: bool
+
+
 def choose_specs(
     analysis: StepAnalysis,
     mesh: Mesh,
     shardings: Sequence[NamedSharding | None],
     loss_weight_specs: Mapping[DimsKey, P],
-) -> tuple[list[P], list[str]]:
+) -> ChosenSpecs:
     """Returns the spec of each leaf, and messages on which annotations were used.
 
     Args:
@@ -103,6 +109,7 @@ def choose_specs(
     annotations = _find_annotations(analysis, user, analysis.step.structure.unflatten(shapes))
     paths = _select_annotated_paths(analysis, annotations)
     notes = []
+    overridden = []
     if rules := _get_user_rules(analysis, user):
         by_rules = _apply_rules(analysis, shapes, user.mesh, rules)
         step = analysis.step
@@ -116,6 +123,14 @@ def choose_specs(
         specs = annotations.read_specs(others) | _to_planner_specs(by_rules, user)
     else:
         specs = annotations.read_specs(paths)
+        for index in sorted(analysis.weights & specs.keys()):
+            planned = loss_weight_specs.get(keys[index], specs[index])
+            if not is_same_layout(specs[index], planned, mesh):
+                overridden.append(paths[index])
+        if overridden and not analysis.step.options.annotations_fit:
+            notes.append(describe_ignored_annotations(overridden, TOO_LARGE))
+            specs = {}
+            overridden = []
     specs |= choose_batch_specs(analysis, mesh)
     # State starts in the layout in which the step returns it, so that one program serves all calls.
     pinned_results = _to_planner_specs(analysis.trace.pinned_results, user)
@@ -160,7 +175,7 @@ def choose_specs(
 
     notes += annotations.describe_kept({index: specs[index] for index in analysis.weights})
     notes += annotations.describe_unused()
-    return list(map(choose_spec, range(len(leaves)))), notes
+    return ChosenSpecs(list(map(choose_spec, range(len(leaves)))), notes, bool(overridden))
 
 
 def _find_placed_specs(

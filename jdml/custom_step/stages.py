@@ -42,8 +42,7 @@ class LoweredStep(jax.stages.Lowered):
         static: Sequence[int],
         run: Callable[[Sequence[Any], dict[str, Any], CompiledStep], Any],
     ) -> None:
-        assert runner.compiled is not None
-        self._program = runner.compiled.step.lower()
+        self._program = runner.planner.program.lower()
         copy_stage(self._program, self)
         self.args_info = _describe_arguments(self._program, runner.signature, call, static)
         self._runner = runner
@@ -72,7 +71,8 @@ class CompiledStep(jax.stages.Compiled):
         run: Callable[..., Any],
     ) -> None:
         copy_stage(compiled, self)
-        self._runner = _with_executable(runner, compiled)
+        self._runner = copy.copy(runner)
+        self._runner.executable = compiled  # It may have compiler options of its own.
         self._expected = expected
         self._run = run
 
@@ -165,14 +165,3 @@ def _get_structure(call: CallArguments) -> tuple[Any, ...]:
 
 def _format_type(shape: tuple[int, ...], dtype: Any) -> str:
     return f"{dtype}{list(shape)}"
-
-
-def _with_executable(runner: StepRunner, compiled: jax.stages.Compiled) -> StepRunner:
-    """Returns a runner that calls this executable, which may have compiler options of its own."""
-    assert runner.compiled is not None
-    program = copy.copy(runner.compiled.step)
-    program.jitted = compiled
-    result = copy.copy(runner)
-    result.compiled = copy.copy(runner.compiled)
-    result.compiled.step = program
-    return result

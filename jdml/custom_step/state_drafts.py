@@ -18,15 +18,16 @@ from jdml.compiler.planning.mesh import get_fixed_sizes
 from jdml.compiler.step_plan import Decision, fits_by_estimate, needs_seq
 from jdml.custom_step.arguments import flatten_call
 from jdml.custom_step.creation import TracedState
-from jdml.custom_step.memory import check_state_fits, compile_custom_step
 from jdml.custom_step.options import CALLER, JitOptions
 from jdml.custom_step.passed_batch import IndivisibleBatchError
 from jdml.custom_step.program import ProgramSignature
+from jdml.custom_step.step_layout import advising_on_size, check_state_fits, lay_out
 from jdml.custom_step.step_log import StepLog
 from jdml.custom_step.workers.state_variation import StateArray
 from jdml.sharding.mesh import WORKERS
 from jdml.sharding.user_mesh.roles import UserMesh
 from jdml.step.calls.arguments import CallArguments
+from jdml.step.planner import StepPlanner
 from jdml.step.user_mesh import get_planner_mesh
 from jdml.train.saving.saved_mesh import SavedMesh
 
@@ -127,7 +128,8 @@ def draft_with_saved_workers(
             if (draft := make()) is None:
                 continue
             # This raises if the step does not fit in memory.
-            compile_custom_step(draft.signature, flatten_call(draft.call)[0], lambda line: None)
+            with advising_on_size(draft.signature):
+                StepPlanner(lay_out(draft.signature)).compile(flatten_call(draft.call)[0])
         except ValueError as error:
             obstacle = error
         else:

@@ -24,7 +24,6 @@ from jdml.custom_step.calling import StepCaller
 from jdml.custom_step.creation import PlannedState
 from jdml.custom_step.meshes import hiding_callers_mesh
 from jdml.custom_step.options import CALLER, JitOptions
-from jdml.custom_step.program import CustomProgram
 from jdml.custom_step.stages import LoweredStep
 from jdml.custom_step.step_log import StepLog
 from jdml.custom_step.workers.consensus import WorkerConsensus
@@ -33,6 +32,7 @@ from jdml.step.calls.arguments import parameter_positions
 from jdml.step.calls.function import evaluate_shapes
 from jdml.step.calls.leaves import release_flax_cache
 from jdml.step.explain import explain
+from jdml.step.program import StepProgram
 from jdml.step.report import Report
 from jdml.step.verify.result import Verification
 
@@ -153,7 +153,7 @@ class CustomStep(StepCaller):
             if runner.spans_processes:
                 runner, leaves = self._join_processes(runner, leaves, lambda: call)
 
-            def plan_call(batch: dict[int, Any]) -> tuple[CustomProgram, list[Any]]:
+            def plan_call(batch: dict[int, Any]) -> tuple[StepProgram[Any], list[Any]]:
                 """Plans the call with these leaves replaced, as by a smaller batch."""
                 changed = [batch.get(index, leaf) for index, leaf in enumerate(leaves)]
                 own = runner

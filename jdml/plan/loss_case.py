@@ -12,7 +12,9 @@ from jdml.compiler.costs.traced.case import TracedRun, get_shapes
 from jdml.compiler.passes import LossSettings, run_loss_passes
 from jdml.compiler.pipeline.automatic.loss import pipeline_layers
 from jdml.plan.compiling.run import CompilableRun
-from jdml.train.step.assembly import assemble_step, lower_for_shapes
+from jdml.step.gradients.config import get_step_axes
+from jdml.train import make_step
+from jdml.train.step.function import place_shapes
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -66,11 +68,13 @@ class LossCase(TracedRun, CompilableRun):
         fraction = self._choose_remat_fraction(self._make_step_costs(layout))
         loss_fn, specs = self._loss_and_specs(layout, mesh, fraction)
         has_workers = self._has_workers(layout)
-        init_state, step = assemble_step(
+        workers, batch_axes = get_step_axes(mesh, has_workers)
+        init_state, step = make_step(
             loss_fn,
             self.algorithm.chain(self.optimizer) if has_workers else self.optimizer,
             mesh,
-            has_workers=has_workers,
+            workers,
+            batch_axes=batch_axes,
             specs=specs,
             sample_dims=self.sample_dims,
             accumulate=self.accumulate,
@@ -80,7 +84,8 @@ class LossCase(TracedRun, CompilableRun):
         )
         model_state = get_shapes(self.model_state) if has_state else ()
         state = init_state.abstract(get_shapes(self.params), model_state=model_state)
-        return lower_for_shapes(step, state, get_shapes(self.batch)), step.stacked(state)
+        stacked = step.stacked(state)
+        return step.lower(stacked, place_shapes(step.config, get_shapes(self.batch))), stacked
 
     def _loss_and_specs(self, layout: Layout, mesh: Mesh, fraction: float) -> tuple[Any, PyTree]:
         specs = self._analysis.specs(layout.sizes)

@@ -1,4 +1,4 @@
-"""Compiles a step of ``jdml.jit`` or the Trainer, in the fastest form that fits in device memory.
+"""Compiles a step in the fastest form that fits in device memory.
 
 The caller has laid the step out on a mesh. :func:`compile_step` chooses the rest, the *memory
 policy*: micro-batches, recomputation and chunks. It may also revise a mesh that jdml has chosen. A
@@ -10,7 +10,7 @@ cannot allocate its memory, it is planned again with less.
 import contextlib
 import dataclasses
 import traceback
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
 import jax
 
@@ -30,10 +30,9 @@ from jdml.compiler.planning.loop.single import needs_trial
 from jdml.compiler.planning.loop.stored import StoredPlan
 from jdml.compiler.planning.loop.training import TrainingSpace
 from jdml.compiler.planning.memory_errors import StepTooLargeError
-from jdml.compiler.planning.planned_step import PlannedStep
-from jdml.compiler.reports.memory import MemoryKind, MemoryUse, read_memory_use
+from jdml.compiler.reports.memory import MemoryUse, read_memory_use
 from jdml.compiler.reports.messages import describe_memory
-from jdml.compiler.step_plan import LosingCandidate, StepPlan
+from jdml.compiler.step_plan import LosingCandidate
 from jdml.runtime.messages import all_gather
 from jdml.runtime.plan_store import PlanEntry, Record
 from jdml.runtime.warn import warn_once_per_job
@@ -41,9 +40,10 @@ from jdml.runtime.warning_categories import PerformanceWarning
 from jdml.runtime.wording import format_bytes
 from jdml.sharding.multihost.arrays import spans_all_processes
 from jdml.sharding.programs.memory import ProgramSizes, read_sizes
+from jdml.step.layout import StepFunction, StepLayout
 from jdml.step.options import CompileOptions, Variant
-from jdml.step.roles import ForwardRoles, Roles, TrainingRoles
-from jdml.step.search import Winner, search
+from jdml.step.program import StepProgram
+from jdml.step.search import Winner, list_variants, search
 from jdml.step.stored_plans import (
     get_reduced_budget,
     identify_step,
@@ -53,22 +53,23 @@ from jdml.step.stored_plans import (
 )
 
 
-def compile_step[PlannedStepT: PlannedStep](
-    step: PlannedStepT, roles: Roles, options: CompileOptions
-) -> CompiledProgram[PlannedStepT]:
+def compile_step[FunctionT: StepFunction](
+    step: StepProgram[FunctionT], options: CompileOptions
+) -> CompiledProgram[FunctionT]:
     """Returns the fastest form of a step that fits. Every process must call this.
 
     Args:
       step: The step with only those memory savings that the user has asked for.
-      roles: What its arguments are.
       options: The memory budget, the other layouts that the step may take, and earlier plans.
 
     Raises:
       StepTooLargeError: the step does not fit under any policy that the user's options allow.
     """
-    first = Variant(step, roles)
-    if options.budget is None and not needs_trial(options.given, roles.mesh.value):
-        return CompiledProgram(first, options)  # There is no choice, so its first call compiles it.
+    first = Variant(step)
+    given = step.layout.options
+    if given is None or (options.budget is None and not needs_trial(given, step.mesh)):
+        return CompiledProgram(step, options)  # There is no choice, so its first call compiles it.
+
     recalled, stored, entry = recall_plan(first, options)
     if recalled is not first:  # An earlier search has already revised the mesh.
         options = dataclasses.replace(options, move_to=None)
@@ -79,22 +80,20 @@ def compile_step[PlannedStepT: PlannedStep](
             f"an earlier run ran out of memory, so the plan is for {format_bytes(usable)}; "
             "to change that, pass another memory="
         )
-    winner = search(recalled, stored, reduced)
-    compiled = CompiledProgram(recalled, reduced, entry)
+    winner = search(recalled, list_variants(step, options), stored, reduced)
+    compiled = CompiledProgram(recalled.step, reduced, entry)
     compiled.accept(winner, stored)
     if not compiled.is_recalled:
         assert compiled.stored is not None
-        compiled.entry = store_plan(compiled.stored, entry, roles, winner.roles, options)
+        compiled.entry = store_plan(compiled.stored, entry, step.layout, compiled.layout, options)
     return compiled
 
 
-class CompiledProgram[PlannedStepT: PlannedStep]:
+class CompiledProgram[FunctionT: StepFunction]:
     """The result of :func:`compile_step`. It keeps only figures of the candidates that have lost.
 
     Attributes:
-      step: The step to call.
-      roles: Its roles. They are not the given ones if another mesh, or one of
-        ``CompileOptions.variants``, has won.
+      step: The program to call. Its layout is new if another mesh or variant has won.
       plan: The plan of a training step's loss, with its size and the reasons for its policy.
       executable: The compiled step, if the search has compiled it as it would run.
       stored: The plan in the form that lets a later search begin with it; None without a search.
@@ -104,24 +103,28 @@ class CompiledProgram[PlannedStepT: PlannedStep]:
 
     def __init__(
         self,
-        first: Variant[PlannedStepT],
+        step: StepProgram[FunctionT],
         options: CompileOptions,
         entry: PlanEntry = PlanEntry(),  # noqa: B008
     ) -> None:
-        self.step = first.step
-        self.roles = first.roles
-        self.plan: StepPlan | None = None
-        if isinstance(first.roles, TrainingRoles):
-            self.plan = first.roles.plan
+        self.step = step
+        losses = step.layout.losses
+        self.plan = losses[0].plan if losses else None
         self.executable: jax.stages.Compiled | None = None
         self.stored: StoredPlan | None = None
         self.is_recalled = False
         self.entry = entry
         self._measurement: Measurement | None = None
         self._is_smallest = False
-        self._roles_at_restart = first.roles  # A checkpoint's plan is recognized by their digest.
+        self._has_room = False
+        self._loss_index = 0
+        self._layout_at_restart = step.layout  # A checkpoint's plan is recognized by its digest.
         # The functions for other layouts are dropped, because they may hold the caller's arrays.
-        self._options = CompileOptions(options.given, options.budget, options.log)
+        self._options = CompileOptions(options.budget, options.log)
+
+    @property
+    def layout(self) -> StepLayout[FunctionT]:
+        return self.step.layout
 
     @property
     def budget(self) -> MemoryBudget | None:
@@ -145,25 +148,25 @@ class CompiledProgram[PlannedStepT: PlannedStep]:
         if earlier and self.is_recalled:
             losers = earlier.losers
         else:
-            mesh = winner.roles.mesh.value
-            losers = *choice.losers, *list_estimated_meshes(self.roles.mesh, mesh, choice.losers)
-        self.step = winner.step
-        self.roles = winner.roles
-        self.stored = StoredPlan.from_choice(choice, winner.roles.mesh)._replace(losers=losers)
+            mesh = winner.variant.step.mesh
+            losers = *choice.losers, *list_estimated_meshes(self.layout.mesh, mesh, choice.losers)
+        self.step, self._loss_index = winner.variant
+        self.stored = StoredPlan.from_choice(choice, self.layout.mesh)._replace(losers=losers)
         self.executable = choice.executable
         self._measurement = choice.measurement
         if not choice.candidate.variant:  # A restart looks for a plan before it takes a variant.
-            self._roles_at_restart = winner.roles
+            self._layout_at_restart = self.layout
         if isinstance(choice.space, TrainingSpace):
             self.plan = choice.space.explain_choice(choice)
         if choice.fallback_reason and self.plan is not None:
             self.plan = self.plan.after_fallback(choice.fallback_reason)
 
-    def read_memory(self, compiled: jax.stages.Compiled, kinds: Sequence[MemoryKind]) -> MemoryUse:
-        """Returns the memory of this step's compiled program, given the kind of each argument."""
+    def read_memory(self, compiled: jax.stages.Compiled) -> MemoryUse:
+        """Returns the memory of this step's compiled program."""
         min_bytes = 0.0
         if compiled is self.executable and self._measurement:
             min_bytes = self._measurement.peak_bytes  # the largest of all processes
+        kinds = self.layout.roles.kinds
         return read_memory_use(compiled, kinds, self._options.budget, min_bytes, self._unread_bytes)
 
     def describe(self, memory: MemoryUse | None = None) -> list[str]:
@@ -180,7 +183,8 @@ class CompiledProgram[PlannedStepT: PlannedStep]:
 
     @property
     def _unread_bytes(self) -> int:
-        return (self.roles.unread_bytes or 0) if isinstance(self.roles, ForwardRoles) else 0
+        forward = self.layout.forward
+        return (forward.unread_bytes or 0) if forward else 0
 
     def _describe_size(self, memory: MemoryUse | None) -> str:
         budget = self._options.budget
@@ -202,13 +206,15 @@ class CompiledProgram[PlannedStepT: PlannedStep]:
         """Returns the plan as JSON, for ``CompileOptions.saved`` of a run that resumes."""
         if self.stored is None:
             return {}
-        return self.stored._replace(program=identify_step(self._roles_at_restart)).to_record()
+        return self.stored._replace(program=identify_step(self._layout_at_restart)).to_record()
 
-    def call_first[T](self, run: Callable[[PlannedStepT], T], arguments: PyTree = ()) -> T:
+    def call_first[T](
+        self, run: Callable[[StepProgram[FunctionT]], T], arguments: PyTree = ()
+    ) -> T:
         """Makes the step's first call, ``run(self.step)``, and falls back on a runtime error."""
         self.make_room()
         try:
-            return wait_for_first_call(self.roles.mesh.value, run(self.step))
+            return wait_for_first_call(self.step.mesh, run(self.step))
         except jax.errors.JaxRuntimeError as error:
             return self.fall_back(error, run, arguments)
 
@@ -217,14 +223,14 @@ class CompiledProgram[PlannedStepT: PlannedStep]:
 
         Every process must call this, once the step's arguments are on the devices.
         """
-        mesh = self.roles.mesh.value
-        while self.budget and self._can_plan_again:
-            if can_allocate(mesh, self._read_sizes(), self.budget):
-                return
-            self._plan_with_less_memory()
+        mesh = self.step.mesh
+        while self.budget and self._can_plan_again and not self._has_room:
+            self._has_room = can_allocate(mesh, self._read_sizes(), self.budget)
+            if not self._has_room:
+                self._plan_with_less_memory()
 
     def fall_back[T](
-        self, error: Exception, run: Callable[[PlannedStepT], T], arguments: PyTree
+        self, error: Exception, run: Callable[[StepProgram[FunctionT]], T], arguments: PyTree
     ) -> T:
         """Repeats a first call with less memory or without optimizations, or raises its error.
 
@@ -232,7 +238,7 @@ class CompiledProgram[PlannedStepT: PlannedStep]:
           run: Calls a step. The step without optimizations is kept only if that succeeds.
           arguments: The arrays of the call. If it has consumed any, it cannot be repeated.
         """
-        mesh = self.roles.mesh.value
+        mesh = self.step.mesh
         exhaustion = read_exhaustion(error)
         if exhaustion and exhaustion.resource is Resource.DEVICE and self._can_plan_again:
             traceback.clear_frames(error.__traceback__)  # They hold the memory of the results.
@@ -247,18 +253,18 @@ class CompiledProgram[PlannedStepT: PlannedStep]:
         def retry(reason: str) -> T:
             options = dataclasses.replace(self._options, fallback_reason=reason)
             winner = self._search_again(options)
-            results = wait_for_first_call(mesh, run(winner.step))
+            results = wait_for_first_call(mesh, run(winner.variant.step))
             self._replace_step(winner)
             return results
 
-        caller = self._options.given.caller
+        caller = self.layout.caller
         return retry_without_optimizations(
-            error, caller, mesh, retry, arguments, self.roles.subject
+            error, caller, mesh, retry, arguments, self.layout.subject
         )
 
     @property
     def _can_plan_again(self) -> bool:
-        mesh = self.roles.mesh.value
+        mesh = self.step.mesh
         can_agree = spans_all_processes(mesh) or not mesh.is_multi_process
         has_size = self._measurement is not None and not self._measurement.is_estimated
         return self.budget is not None and has_size and can_agree and not self._is_smallest
@@ -266,7 +272,7 @@ class CompiledProgram[PlannedStepT: PlannedStep]:
     def _plan_with_less_memory(self) -> bool:
         """Replaces a step that has run out of memory, unless there is no smaller one."""
         assert self.budget is not None
-        mesh = self.roles.mesh.value
+        mesh = self.step.mesh
         sizes = self._read_sizes()
         usable = min(reduce_budget(mesh, sizes), self.budget.usable)
         if spans_all_processes(mesh):
@@ -289,6 +295,7 @@ class CompiledProgram[PlannedStepT: PlannedStep]:
             return False
         failure = self._describe_failure()
         self._options = options
+        self._has_room = False
         self._replace_step(winner, usable)
         warn_once_per_job(
             f"{failure}, so jdml has planned again for {format_bytes(usable)}. It may be slower. "
@@ -300,7 +307,7 @@ class CompiledProgram[PlannedStepT: PlannedStep]:
     def _advise_on_memory(self, error: Exception) -> None:
         """Adds the remedy to an out-of-memory error, and keeps a restart from taking this plan."""
         assert self.stored is not None
-        usable = reduce_budget(self.roles.mesh.value, self._read_sizes())
+        usable = reduce_budget(self.step.mesh, self._read_sizes())
         self.entry = update_entry(self.entry, self.stored, usable)
         error.add_note(
             f"{self._describe_failure()}, and the call cannot be repeated. "
@@ -309,8 +316,8 @@ class CompiledProgram[PlannedStepT: PlannedStep]:
 
     def _describe_failure(self) -> str:
         size = format_bytes(sum(self._read_sizes()))
-        caller = self._options.given.caller
-        return f"{caller}: a device could not allocate the {size} that {self.roles.subject} needs"
+        caller = self.layout.caller
+        return f"{caller}: a device could not allocate the {size} that {self.layout.subject} needs"
 
     def _read_sizes(self) -> ProgramSizes:
         """Returns the step's sizes, which are the same in all processes."""
@@ -325,9 +332,9 @@ class CompiledProgram[PlannedStepT: PlannedStep]:
         assert self.stored is not None
         own = self.stored.candidate
         stored = self.stored._replace(candidate=own._replace(variant=""))
-        choice, step, roles = search(Variant(self.step, self.roles), stored, options)
+        choice, variant = search(Variant(self.step, self._loss_index), {}, stored, options)
         candidate = choice.candidate._replace(variant=own.variant)
-        return Winner(choice._replace(candidate=candidate), step, roles)
+        return Winner(choice._replace(candidate=candidate), variant)
 
     def _replace_step(self, winner: Winner, usable: float | None = None) -> None:
         self.accept(winner, self.stored)

@@ -22,15 +22,15 @@ from jdml.compiler.costs.schedule.step_time import StepTime, format_time
 from jdml.compiler.gradient_passes.auto_sharding.explain import Explanation
 from jdml.compiler.gradient_passes.auto_sharding.traffic import total_bytes
 from jdml.compiler.options import PlanOptions
+from jdml.compiler.planning.codec import describe_codec
 from jdml.compiler.planning.mesh_search import without_memory_estimate
 from jdml.compiler.planning.planned_step import get_compile_context
-from jdml.compiler.reports.memory import MemoryKind, MemoryUse
+from jdml.compiler.reports.memory import MemoryUse
 from jdml.compiler.reports.messages import describe_attention, describe_positions
 from jdml.compiler.reports.scan_overlap import describe_scan_overlap, may_overlap_scans
 from jdml.compiler.reports.step_time import describe_step_time
 from jdml.compiler.step_plan import LosingCandidate, StepPlan
 from jdml.compiler.task import LossTask
-from jdml.compiler.xla_options import CompilerOptions
 from jdml.runtime.versions import describe_devices, describe_variables, describe_versions
 from jdml.runtime.wording import counted, format_bytes
 from jdml.sharding import collectives
@@ -72,9 +72,6 @@ class ExplainedStep:
 
     Attributes:
       program: The result of ``compile_step``.
-      mesh, options, xla_options: The step's mesh, the user's options, and those for XLA.
-      lower: Lowers the step.
-      argument_kinds: The kind of memory of each leaf of the lowered step's arguments.
       num_examples: The size of its global batch, or None if it has none.
       losses: Its planned losses.
       layout_lines: The messages on its mesh, its data-parallel replicas and its arguments.
@@ -86,11 +83,6 @@ class ExplainedStep:
     """
 
     program: CompiledProgram[Any]
-    mesh: Mesh
-    options: PlanOptions
-    xla_options: CompilerOptions
-    lower: Callable[[], jax.stages.Lowered]
-    argument_kinds: Sequence[MemoryKind]
     num_examples: int | None
     losses: Sequence[ExplainedLoss]
     layout_lines: Sequence[str]
@@ -99,6 +91,15 @@ class ExplainedStep:
     has_gradients: bool = True
     copy_seconds: float | None = 0.0
     may_compile: bool = True
+
+    @property
+    def options(self) -> PlanOptions:
+        assert self.program.layout.options is not None
+        return self.program.layout.options
+
+    @property
+    def mesh(self) -> Mesh:
+        return self.program.step.mesh
 
 
 def explain(step: ExplainedStep, log: Callable[[str], None]) -> Report:
@@ -114,11 +115,11 @@ def explain(step: ExplainedStep, log: Callable[[str], None]) -> Report:
         lines += describe_if_readable(
             "what a step sends", lambda: _describe_traffic(step, compiled)
         )
-    lines += step.xla_options.dropped.values()
+    lines += step.program.step.xla_options.dropped.values()
     lines += step.execution_lines
     lines += step.program.describe(memory)
     for loss in step.losses:
-        lines += loss.plan.fsdp_exchange.effects
+        lines += describe_codec(loss.task, loss.plan)
     if compiled:
         lines += _describe_overlap(step, compiled)
     lines += failure_lines + time_lines
@@ -149,7 +150,7 @@ def _compile(
         log("compiling the step, to read its schedule")
     try:
         with get_compile_context(step.mesh):
-            return step.lower().compile(), []
+            return step.program.step.lower().compile(), []
     except jax.errors.JaxRuntimeError as error:
         if is_attached:
             raise
@@ -161,7 +162,7 @@ def _compile(
 def _read_memory(step: ExplainedStep, compiled: jax.stages.Compiled | None) -> MemoryUse | None:
     if compiled:
         with contextlib.suppress(UnreadableProgram):  # The line on the memory says so.
-            return step.program.read_memory(compiled, step.argument_kinds)
+            return step.program.read_memory(compiled)
     return None
 
 
@@ -260,7 +261,7 @@ def _describe_traffic(step: ExplainedStep, compiled: jax.stages.Compiled) -> lis
 
 def _describe_overlap(step: ExplainedStep, compiled: jax.stages.Compiled) -> list[str]:
     with get_compile_context(step.mesh):
-        if not may_overlap_scans(step.xla_options, step.mesh):
+        if not may_overlap_scans(step.program.step.xla_options, step.mesh):
             return []
     return describe_if_readable(
         "the overlap of scanned layers", lambda: [describe_scan_overlap(compiled, step.mesh)]
@@ -269,9 +270,11 @@ def _describe_overlap(step: ExplainedStep, compiled: jax.stages.Compiled) -> lis
 
 def _describe_setup(step: ExplainedStep) -> tuple[str, ...]:
     with get_compile_context(step.mesh):
-        passed = ", ".join(f"{name}={value}" for name, value in step.xla_options.passed.items())
+        passed = ", ".join(
+            f"{name}={value}" for name, value in step.program.step.xla_options.passed.items()
+        )
         # A CPU has no kernels, so its step need not be lowered for this.
-        kernels = [] if platform(step.mesh) == "cpu" else _list_kernels(step.lower())
+        kernels = [] if platform(step.mesh) == "cpu" else _list_kernels(step.program.step.lower())
     kernel_line = f"kernels: {', '.join(kernels) or 'none'}"
     if kernels and not step.options.has_attached_devices:
         kernel_line += "; a real device replaces any that fails its trial"

@@ -1,87 +1,37 @@
-"""A step's *roles*: what ``compile_step`` must know about it, to make it fit in device memory.
+"""A step's roles: which of its arguments are the weights, the other state and the batch.
 
-The Trainer knows which arguments of its step are the weights, the other state and the batch.
-``jdml.jit`` finds that out from a trace. The class of the roles decides how the step may save
-memory.
+The Trainer and ``make_step`` declare them, and ``jdml.jit`` discovers them in a trace.
 """
 
 import dataclasses
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from typing import Self
 
-from jax.sharding import Mesh
+import jax
 
-from jdml.compiler.planning.costs import TaskCosts
-from jdml.compiler.planning.loop.candidates import Estimate
-from jdml.compiler.planning.loop.forward import ForwardRefusal
-from jdml.compiler.step_plan import Decision, MemoryPolicy, StepPlan
-from jdml.compiler.task import LossTask
-from jdml.runtime.plan_store import PlanStore
+from jdml._typing import PyTree
+from jdml.compiler.costs.compiled.program import count_device_bytes
+from jdml.compiler.reports.memory import MemoryKind
 
 
-@dataclasses.dataclass(frozen=True, kw_only=True, eq=False)
+@dataclasses.dataclass(frozen=True)
 class Roles:
-    """The roles of a step that runs as it is, because jdml has no way to make it smaller.
+    """The role of each array among the flattened arguments of a program.
 
     Attributes:
-      mesh: The mesh, and who has chosen it.
-      store: Identifies the step, so that a restart finds the choices made for it; None stores none.
-      subject: What a warning calls the step.
-      remedy: The last sentence of the error for a step that is too large.
+      kinds: The role at each position.
+      undonated: The positions of the state whose old and new values are both in memory.
     """
 
-    mesh: Decision[Mesh]
-    store: PlanStore | None = None
-    subject: str = "the step"
-    remedy: str = ""
+    kinds: tuple[MemoryKind, ...]
+    undonated: tuple[int, ...] = ()
 
+    @classmethod
+    def declare(cls, kinds: PyTree, arguments: PyTree) -> Self:
+        """Returns the roles of ``arguments``, given one kind for each of their subtrees."""
+        return cls(tuple(jax.tree.leaves(jax.tree.broadcast(kinds, arguments))))
 
-@dataclasses.dataclass(frozen=True, kw_only=True, eq=False)
-class TrainingRoles(Roles):
-    """The roles of a step with a gradient, which may get micro-batches, remat and chunks.
-
-    Attributes:
-      task: The loss, with the shapes of its weights, its other state and its batch.
-      plan: The layout of that loss, without the memory savings that jdml chooses.
-      costs: The cost models of that loss.
-      state_bytes, gradient_bytes: The sizes per device of the step's state and of one gradient.
-      later_batch: Describes the batch, if the run has begun with another shape. A step that is too
-        large then gets a warning, because an error would end that run.
-    """
-
-    task: LossTask
-    plan: StepPlan
-    costs: TaskCosts
-    state_bytes: int
-    gradient_bytes: int
-    later_batch: str = ""
-
-
-@dataclasses.dataclass(frozen=True, kw_only=True, eq=False)
-class ForwardRoles(Roles):
-    """The roles of a step without gradients, which may get micro-batches, tiles and chunks.
-
-    Attributes:
-      micro_batch_counts: The allowed numbers of micro-batches, in ascending order.
-      could_use_tiles: Tells whether a lowered step stores attention scores that tiling would avoid.
-      refusal: The parts of the error for a step that is too large.
-      starts_chunked: Whether to try only steps with chunks, because the training step has them.
-      unread_bytes: If the step reads a copy of the weights, the size of the originals on a device.
-    """
-
-    micro_batch_counts: Sequence[int]
-    could_use_tiles: Callable[[Any], bool]
-    refusal: ForwardRefusal
-    starts_chunked: bool = False
-    unread_bytes: int | None = None
-
-
-@dataclasses.dataclass(frozen=True, kw_only=True, eq=False)
-class ListedRoles(Roles):
-    """The roles of a step that applies memory savings itself, as that of jdml's commands does.
-
-    Attributes:
-      estimates: The costs of each set of memory savings that it offers. The last saves the most.
-    """
-
-    estimates: Mapping[MemoryPolicy, Estimate]
+    def count_state_bytes(self, arguments: PyTree) -> int:
+        """Returns the memory per device of all arguments but the batch, during a step."""
+        leaves = jax.tree.leaves(arguments)
+        held = [position for position, kind in enumerate(self.kinds) if kind != "batch"]
+        return count_device_bytes([leaves[position] for position in (*held, *self.undonated)])

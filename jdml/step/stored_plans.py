@@ -13,8 +13,9 @@ from jdml.compiler.planning.sharding_plan import store_mesh
 from jdml.compiler.step_plan import SearchedMesh
 from jdml.runtime.messages import PeerError, all_gather
 from jdml.runtime.plan_store import PlanEntry
+from jdml.step.layout import StepLayout
 from jdml.step.options import CompileOptions, Variant
-from jdml.step.roles import Roles, TrainingRoles
+from jdml.step.search import build_baseline, list_variants
 
 
 class RecalledPlan(NamedTuple):
@@ -30,9 +31,9 @@ def recall_plan(first: Variant[Any], options: CompileOptions) -> RecalledPlan:
 
     Every process must call this.
     """
-    entry = _find_entry(first.roles, options)
+    entry = _find_entry(first.step.layout, options)
     checked = options.checked
-    if checked and checked.candidate.variant not in options.variants:
+    if checked and checked.candidate.variant not in list_variants(first.step, options):
         # The caller has continued with the variant that has won, which is now the first.
         checked = checked._replace(candidate=checked.candidate._replace(variant=""))
     for stored in filter(None, (options.saved, checked, read_stored_plan(entry.record))):
@@ -40,20 +41,24 @@ def recall_plan(first: Variant[Any], options: CompileOptions) -> RecalledPlan:
         if variant is None:
             continue
         # Only a checkpoint's plan may come from another step, such as before a change of the model.
-        if stored is not options.saved or _was_made_for(stored, variant.roles):
+        if stored is not options.saved or _was_made_for(stored, variant.step.layout):
             return RecalledPlan(variant, stored, entry)
     return RecalledPlan(first, None, entry)
 
 
 def store_plan(
-    stored: StoredPlan, entry: PlanEntry, first: Roles, chosen: Roles, options: CompileOptions
+    stored: StoredPlan,
+    entry: PlanEntry,
+    first: StepLayout[Any],
+    chosen: StepLayout[Any],
+    options: CompileOptions,
 ) -> PlanEntry:
     """Saves the winner of a search in ``entry``, and returns the entry that a restart will read.
 
     Every process must call this.
 
     Args:
-      first, chosen: The roles with which the search has begun, and those of the winner.
+      first, chosen: The layout with which the search has begun, and that of the winner.
     """
     entry = update_entry(entry, stored)
     has_moved = not stored.candidate.variant and chosen.mesh.value != first.mesh.value
@@ -76,20 +81,20 @@ def get_reduced_budget(entry: PlanEntry) -> float | None:
     return (entry.record or {}).get("usable")
 
 
-def identify_step(roles: Roles) -> str:
+def identify_step(layout: StepLayout[Any]) -> str:
     """Returns the digest by which a checkpoint's plan is recognized."""
-    assert roles.store is not None
-    return roles.store.identify(list(roles.mesh.value.devices.flat))
+    assert layout.store is not None
+    return layout.store.identify(list(layout.mesh.value.devices.flat))
 
 
-def _find_entry(roles: Roles, options: CompileOptions) -> PlanEntry:
-    if roles.store is None:
+def _find_entry(layout: StepLayout[Any], options: CompileOptions) -> PlanEntry:
+    if layout.store is None:
         return PlanEntry()
-    return roles.store.find(list(roles.mesh.value.devices.flat), "memory", options.budget)
+    return layout.store.find(list(layout.mesh.value.devices.flat), "memory", options.budget)
 
 
-def _was_made_for(stored: StoredPlan, roles: Roles) -> bool:
-    return all(all_gather(stored.program == identify_step(roles), "reading the plan"))
+def _was_made_for(stored: StoredPlan, layout: StepLayout[Any]) -> bool:
+    return all(all_gather(stored.program == identify_step(layout), "reading the plan"))
 
 
 def _move_to_stored_mesh(
@@ -97,16 +102,15 @@ def _move_to_stored_mesh(
 ) -> Variant[Any] | None:
     """Returns the step on the mesh of a stored plan, or None if it cannot go there."""
     sizes = stored.candidate.mesh
-    if stored.candidate.variant or sizes in ((), first.roles.mesh.value.shape_tuple):
+    if stored.candidate.variant or sizes in ((), first.step.mesh.shape_tuple):
         return first
     if options.move_to is None:
         return None
-    assert isinstance(first.roles, TrainingRoles)
-    mesh = stored.rebuild_mesh(first.roles.costs.devices)
+    mesh = stored.rebuild_mesh(first.step.layout.losses[0].costs.devices)
     if mesh is None:
         return None
     try:
-        return options.move_to(mesh)
+        return Variant(build_baseline(options.move_to(mesh)))
     except PeerError:
         raise
     except ValueError:  # The options or the batch have changed, and rule out that mesh.

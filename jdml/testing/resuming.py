@@ -14,8 +14,8 @@ import optax
 
 from jdml._typing import PyTree
 from jdml.sharding import make_mesh
-from jdml.train import Checkpointer, TrainState, make_step
-from jdml.train.step.compiled import Step, TrainStep
+from jdml.train import Checkpointer, Step, TrainState, make_step
+from jdml.train.step.train_step import TrainStep
 
 JUMP = 1.25
 """The factor by which a resumed run's loss must rise to count as a jump.

@@ -5,8 +5,10 @@ that also applies its plan.
 """
 
 import contextlib
+import dataclasses
 import functools
 import logging
+import operator
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from typing import Any
 
@@ -16,8 +18,10 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding
 
 from jdml._typing import PyTree
-from jdml.compiler import dumps
 from jdml.compiler.drivers.activations import call_with_workarounds
+from jdml.compiler.planning.planned_step import get_compile_context
+from jdml.compiler.step_plan import Decision, MemoryPolicy
+from jdml.compiler.xla_options import CompilerOptions
 from jdml.runtime.warn import log_once_per_job
 from jdml.sharding import Rules, use_rules
 from jdml.sharding.batches.samples import resolve_sample_dims, sample_spec
@@ -29,12 +33,15 @@ from jdml.sharding.multihost.arrays import (
     to_host,
 )
 from jdml.sharding.multihost.batches import BatchPlacer, HostBatch, default_batch_axes
-from jdml.sharding.multihost.programs import check_same_program
 from jdml.sharding.platforms import platform
 from jdml.sharding.programs.byte_counting import call_and_count_bytes
 from jdml.sharding.trees.divisibility import entry_to_axes
 from jdml.sharding.user_mesh.explicit import convert_axis_types, get_array_spec, on_auto_axes
 from jdml.sharding.user_mesh.explicit_fallback import ExplicitFallback
+from jdml.step.layout import StepLayout
+from jdml.step.planner import StepPlanner
+from jdml.step.program import StepProgram
+from jdml.step.roles import Roles
 from jdml.train.held_out import (
     HeldOutBatch,
     SampleDim,
@@ -44,6 +51,22 @@ from jdml.train.held_out import (
 )
 
 _log = logging.getLogger("jdml.train")
+_get_shape_and_dtype = operator.attrgetter("shape", "dtype")
+
+
+@dataclasses.dataclass(frozen=True)
+class BatchFunction:
+    """``(params, padded batch) -> results``, as a function for the builder."""
+
+    compute: Callable[[PyTree, PyTree], PyTree]
+    samples: Sequence[SampleDim | None]
+    loss_gradients: tuple[()] = ()
+
+    def __call__(self, params: PyTree, batch: PyTree) -> PyTree:
+        return self.compute(params, remove_padding(batch, self.samples))
+
+    def check_traffic(self, compile: Callable[[], jax.stages.Compiled]) -> bool:
+        return False
 
 
 class BatchProgram:
@@ -83,27 +106,15 @@ class BatchProgram:
         self._placer = BatchPlacer(caller, mesh, tuple(batch_axes), host_batch, get_sample_dims)
         self._function, self._mesh, self._rules = function, mesh, rules
         self._explicit = ExplicitFallback(caller, mesh)
-        # The (shapes, samples, variant) keys whose programs the processes have already compared.
-        self._compared_programs: set[Hashable] = set()
         self._batch_axes = tuple(batch_axes)
+        self._planners: dict[Hashable, StepPlanner[BatchFunction]] = {}
 
-        def on_batch(
-            params: PyTree,
-            batch: PyTree,
-            samples: Sequence[SampleDim | None],
-            specs: Sequence[jax.P],
-            variant: Hashable,
-        ) -> PyTree:
-            return self._trace_batch(params, remove_padding(batch, samples), specs, variant)
-
-        self._jitted = jax.jit(dumps.as_program(on_batch, caller), static_argnums=(2, 3, 4))
-
-    def _choose_variant(self, params: PyTree, placed: HeldOutBatch) -> Hashable:
-        """Returns a static argument with which a subclass specializes the program for a batch."""
-        return None
+    def _plan(self, layout: StepLayout[BatchFunction], placed: HeldOutBatch) -> StepPlanner[Any]:
+        """Returns the planner for a new kind of batch."""
+        return StepPlanner(layout)
 
     def _trace_batch(
-        self, params: PyTree, batch: PyTree, specs: Sequence[jax.P], variant: Any
+        self, params: PyTree, batch: PyTree, specs: Sequence[jax.P], policy: MemoryPolicy
     ) -> PyTree:
         """Calls the function inside ``jit``, with workarounds for bugs in XLA's partitioner."""
         dims = self._placer.get_sample_dims(batch)
@@ -115,13 +126,15 @@ class BatchProgram:
         )
 
     def _run_batch(self, params: PyTree, placed: HeldOutBatch) -> PyTree:
-        return self._run_variant(params, placed, self._choose_variant(params, placed))
+        with self._enter(params, placed) as (planner, arguments):
 
-    def _run_variant(self, params: PyTree, placed: HeldOutBatch, variant: Hashable) -> PyTree:
-        call: Callable[..., Any] = self._jitted
-        if self._mesh.is_multi_process:
-            call = functools.partial(call_and_count_bytes, self._jitted, self._mesh)
-        results = self._check_and_call(call, params, placed, variant)
+            def run(program: StepProgram[BatchFunction]) -> PyTree:
+                if self._mesh.is_multi_process:
+                    return call_and_count_bytes(program.jitted, self._mesh, *arguments)
+                return program.jitted(*arguments)
+
+            planner.check_hosts()
+            results = planner.call(run, ())
         # Fetching the results waits for the program. On CPU, programs with collectives must run one
         # at a time. `to_host` starts all transfers at once, which there only costs time.
         if platform(self._mesh) == "cpu" and not self._mesh.is_multi_process:
@@ -146,12 +159,17 @@ class BatchProgram:
 
     def lower(self, params: PyTree, batch: PyTree) -> jax.stages.Lowered:
         """Lowers the program for one global batch."""
-        shapes = jax.tree.map(lambda x: x if is_on_mesh(x, self._mesh) else _to_abstract(x), batch)
-        placed = place_global_batch(self._placer, shapes)
-        params = convert_axis_types(params)
-        return self._call_on_auto_axes(
-            self._jitted.lower, params, placed, self._choose_variant(params, placed)
-        )
+
+        def unplaced(x: Any) -> Any:
+            if is_abstract(x) or is_on_mesh(x, self._mesh):
+                return x
+            return jax.ShapeDtypeStruct(np.shape(x), jnp.result_type(x))
+
+        placed = place_global_batch(self._placer, jax.tree.map(unplaced, batch))
+        with self._enter(convert_axis_types(params), placed) as (planner, arguments):
+            program = planner.program
+            with get_compile_context(program.mesh):
+                return program.jitted.lower(*arguments)
 
     def use_rules(self, for_any_size: bool) -> contextlib.AbstractContextManager[None]:
         """Returns the context of the sharding rules, in which the function is traced."""
@@ -179,29 +197,47 @@ class BatchProgram:
         is_elsewhere = isinstance(x, jax.Array) and x.committed and not is_on_mesh(x, mesh)
         return put_local_shards(x, NamedSharding(mesh, jax.P())) if is_elsewhere else x
 
-    def _check_and_call(
-        self, function: Callable[..., Any], params: PyTree, placed: HeldOutBatch, variant: Hashable
-    ) -> Any:
-        """Calls ``function``, after checking once per shape that all processes lower it alike."""
-        if self._placer.is_active:
-            shapes = tuple(np.shape(x) for x in jax.tree.leaves((params, placed.batch)))
-            if (key := (shapes, placed.samples, variant)) not in self._compared_programs:
-                lowered = self._call_on_auto_axes(self._jitted.lower, params, placed, variant)
-                check_same_program(self._placer.caller, lowered)
-                self._compared_programs.add(key)
-        return self._call_on_auto_axes(function, params, placed, variant)
-
-    def _call_on_auto_axes(
-        self, function: Callable[..., Any], params: PyTree, placed: HeldOutBatch, variant: Hashable
-    ) -> Any:
-        """Calls ``function`` under the sharding rules, whatever mesh the caller has set."""
+    @contextlib.contextmanager
+    def _enter(
+        self, params: PyTree, placed: HeldOutBatch
+    ) -> Iterator[tuple[StepPlanner[BatchFunction], PyTree]]:
+        """Yields the planner and its arguments, under the rules and on Auto axes."""
         specs = tuple(map(get_array_spec, jax.tree.leaves(params)))
+        leaves, structure = jax.tree.flatten(placed.batch)
+        key = specs, structure, placed.samples, *map(_get_shape_and_dtype, leaves)
         with (
             self.use_rules(for_any_size=placed.is_padded),
-            on_auto_axes(self._placer.mesh, (params, placed.batch)) as arrays,
+            on_auto_axes(self._placer.mesh, (params, placed.batch)) as arguments,
         ):
-            return function(*arrays, placed.samples, specs, variant)
+            if key not in self._planners:
+                layout = self._lay_out(arguments, specs, placed.samples)
+                self._planners[key] = self._plan(layout, placed)
+            yield self._planners[key], arguments
+
+    def _lay_out(
+        self, arguments: PyTree, specs: Sequence[jax.P], samples: Sequence[SampleDim | None]
+    ) -> StepLayout[BatchFunction]:
+        def make_function(policy: MemoryPolicy, xla_options: CompilerOptions) -> BatchFunction:
+            compute = functools.partial(self._trace_batch, specs=specs, policy=policy)
+            return BatchFunction(compute, samples)
+
+        abstract = jax.tree.map(_to_abstract, tuple(arguments))
+        return StepLayout(
+            caller=self._placer.caller,
+            name=self._placer.caller,
+            mesh=Decision(self._placer.mesh, "user"),
+            make_function=make_function,
+            arguments=abstract,
+            donates=False,
+            roles=Roles.declare(("weights", "batch"), abstract),
+        )
 
 
 def _to_abstract(x: Any) -> jax.ShapeDtypeStruct:
-    return x if is_abstract(x) else jax.ShapeDtypeStruct(np.shape(x), jnp.result_type(x))
+    """Returns the type with which ``jax.jit`` compiles for this argument."""
+    if is_abstract(x):
+        return x
+    aval = jax.typeof(x)
+    is_placed = not isinstance(x, jax.core.Tracer) and getattr(x, "committed", False)
+    sharding = x.sharding if is_placed else None
+    return jax.ShapeDtypeStruct(aval.shape, aval.dtype, sharding=sharding, weak_type=aval.weak_type)

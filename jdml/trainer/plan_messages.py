@@ -10,41 +10,43 @@ import jax
 from jax.sharding import Mesh
 
 from jdml._checks import abridged
-from jdml._typing import PyTree
 from jdml.communicate.exchange import has_masks
-from jdml.compiler.costs.chips.device_memory import MemoryBudget
 from jdml.compiler.costs.schedule.estimate import can_estimate
 from jdml.compiler.gradient_passes.auto_sharding.explain import explain_specs
+from jdml.compiler.planning.codec import describe_codec
 from jdml.compiler.planning.network import describe_network
-from jdml.compiler.reports.memory import MemoryKind
 from jdml.compiler.reports.messages import (
     describe_memory,
     describe_mesh,
     describe_optimizations,
+    describe_rewrites,
     describe_unused_fsdp,
 )
 from jdml.compiler.reports.unrolled_layers import describe_unrolled_layers
-from jdml.compiler.step_plan import StepPlan
 from jdml.sharding.constrain import remove_spec_axes
 from jdml.sharding.mesh import WORKERS
-from jdml.sharding.multihost.arrays import format_array_type, spans_all_processes
-from jdml.sharding.paths import leaves_with_paths
+from jdml.sharding.multihost.arrays import spans_all_processes
 from jdml.sharding.platforms import first_device
-from jdml.step.compile import CompiledProgram
 from jdml.step.explain import ExplainedLoss, ExplainedStep
-from jdml.train.state import TrainState
-from jdml.trainer.compilation.step import BuiltStep
+from jdml.step.planner import StepPlanner
+from jdml.step.program import StepProgram
+from jdml.train.step.function import UpdateFunction
+from jdml.train.step.state_roles import StateShardings
 from jdml.trainer.task.task import Task
 
 _QUIET_FRACTION = 1 / 3
 """A step's size is logged if it exceeds this fraction of the budget."""
 
 
-def describe_layout(built: BuiltStep) -> list[str]:
+def describe_layout(program: StepProgram[UpdateFunction]) -> list[str]:
     """Returns the first messages: mesh, workers, notes on the task, and layers."""
-    task, plan, mesh = built.task, built.plan, built.mesh
+    loss = program.layout.losses[0]
+    task: Task = loss.task
+    plan = loss.plan
+    mesh = program.mesh
+    state = program.function.layout
     worker_lines = [_describe_workers(task, mesh)] if task.has_workers else []
-    worker_lines += [line for method in built.step.methods for line in method.description.notes]
+    worker_lines += [line for method in state.traced.methods for line in method.description.notes]
     mesh_line = describe_mesh(plan.mesh)
     lines = [
         mesh_line,
@@ -55,7 +57,8 @@ def describe_layout(built: BuiltStep) -> list[str]:
     lines += [*describe_rounds(task), *task.notes, *plan.stages.effects]
     if not task.options.zero:  # ZeRO shards the state further than the plan's specs do.
         lines += describe_unused_fsdp(plan.mesh, plan.specs.value)
-    if paths := built.large_state_paths:
+    stacked_paths = state.stacking.large_state_paths if state.stacking else []
+    if paths := sorted({*state.large_state_specs, *stacked_paths}):
         lines.append(f"large optimizer state of any shape is sharded too: {abridged(paths, 3)}")
     if plan.stages.value is None:  # A pipeline stacks the layers itself.
         lines += describe_unrolled_layers(task.jaxpr, mesh, is_loss=True)
@@ -89,84 +92,69 @@ def _describe_workers(task: Task, mesh: Mesh) -> str:
     )
 
 
-def describe_memory_search(plan: StepPlan, budget: MemoryBudget | None) -> list[str]:
-    """Returns the messages on the memory policy and on ``fsdp_codec``.
+def describe_search(planner: StepPlanner[UpdateFunction]) -> list[str]:
+    """Returns the messages on the rewrites, the memory policy and ``fsdp_codec``.
 
     For a step with ample memory and without recomputation, only micro-batches are reported.
     """
+    task = planner.loss.task
+    plan = planner.loss.plan
+    budget = planner.compile().budget
     lines = list(plan.accumulate.effects)  # `effects` are the messages about a choice.
     if plan.memory is not None and budget is not None:
         is_small = plan.memory.size <= _QUIET_FRACTION * budget.usable
         if plan.policy.savings - {"accumulate"} or not is_small:
             lines = describe_memory(plan)
     lines += describe_optimizations(plan)
-    exchange = plan.fsdp_exchange
-    has_codec = exchange.chosen_by == "user" and exchange.value is not None
-    return [*lines, *exchange.effects] if has_codec else lines
+    if plan.fsdp_exchange.chosen_by == "user" and plan.fsdp_exchange.value is not None:
+        _ = planner.program.traced  # Tracing records which weights the codec sends.
+        lines += describe_codec(task, plan)
+    return [*describe_rewrites(plan), *lines]
 
 
-def describe_for_report(built: BuiltStep, program: CompiledProgram[BuiltStep]) -> ExplainedStep:
+def describe_for_report(planner: StepPlanner[UpdateFunction]) -> ExplainedStep:
     """Returns what ``explain`` needs to know about a fully planned step."""
-    task = built.task
-    plan = built.plan
-    lines = describe_layout(built)
+    compiled = planner.compile()
+    program = compiled.step
+    state = program.function.layout
+    mesh = program.mesh
+    task: Task = planner.loss.task
+    plan = planner.loss.plan
+    lines = describe_layout(program)
     loss = ExplainedLoss("the loss", task, plan, task.trained, str(task.batch_size))
     # GPUs autotune together, so a process that explains alone would wait for the others.
-    may_compile = not spans_all_processes(built.mesh)
-    if built.num_sharing_workers > 1:
-        built.lower()  # Tracing records which gradients are summed before any compression.
-        gradient = built.step.program.loss
+    may_compile = not spans_all_processes(mesh)
+    if plan.fsdp_exchange.value is not None:
+        _ = program.traced  # Tracing records which weights the codec sends.
+    if task.workers_share_loss and mesh.shape.get(WORKERS, 1) > 1:
+        _ = program.traced  # It also records which gradients are summed before any compression.
+        gradient = program.function.gradient.loss
         loss = loss._replace(shared_gradient=gradient, exact_paths=gradient.exact_gradients)
         if task.options.has_attached_devices:
             # All processes must take part in this check, so they can compile together too.
-            built.xla_options.check_hosts("Trainer", built.lower)
+            program.xla_options.check_hosts("Trainer", program.lower)
             may_compile = True
     if not task.has_workers:
         lines.append("the optimizer gets the gradient of the whole batch")
-    lines += describe_one_message(built)
-    if has_masks(built.abstract.opt_state):
+    lines += describe_one_message(state)
+    if has_masks(state.abstract.opt_state):
         lines.append("weights that the optimizer's masks freeze are counted as trained")
-    if not (may_compile or program.executable) and can_estimate(first_device(built.mesh)):
+    if not (may_compile or compiled.executable) and can_estimate(first_device(mesh)):
         lines.append(_advise_on_estimate(task))
     specs = plan.specs.value
     if plan.stages.value is not None:
         specs = jax.tree.map(lambda spec: remove_spec_axes(spec, frozenset({"stage"})), specs)
         lines.append("the table counts all layers, as without stages; a device has only its share")
     return ExplainedStep(
-        program=program,
-        mesh=built.mesh,
-        options=task.options,
-        xla_options=built.xla_options,
-        lower=built.lower,
-        argument_kinds=_list_argument_kinds(built),
+        program=compiled,
         num_examples=task.count_examples(),
         losses=[loss],
         layout_lines=lines,
         weights=explain_specs(
-            task.loss, task.params, task.batch, built.mesh, specs, **task.loss_keywords
+            task.loss, task.params, task.batch, mesh, specs, **task.loss_keywords
         ),
         may_compile=may_compile,
     )
-
-
-def _list_argument_kinds(built: BuiltStep) -> list[MemoryKind]:
-    """Returns the kind of memory of each leaf of the lowered step's arguments."""
-    state_kinds = TrainState(
-        step="other state",
-        params="weights",
-        opt_state="optimizer state",
-        model_state="other state",
-        key="other state",
-    )
-    state = jax.tree.broadcast(state_kinds, built.abstract)
-    if built.step.stacking:
-        state = built.step.stacking.stack_labels(state)
-    batch = jax.tree.broadcast("batch", built.task.batch)
-    frozen = jax.tree.broadcast("weights", built.step.frozen_shapes)
-    if built.task.options.privacy is None:
-        return jax.tree.leaves((state, batch, frozen))
-    # A private step also takes a mask of its batch, and secret keys.
-    return jax.tree.leaves((state, batch, "batch", frozen, "other arguments"))
 
 
 def _advise_on_estimate(task: Task) -> str:
@@ -179,15 +167,8 @@ def _advise_on_estimate(task: Task) -> str:
     )
 
 
-def describe_one_message(built: BuiltStep) -> list[str]:
+def describe_one_message(state: StateShardings) -> list[str]:
     """Reports if two workers send compressed values in one all-gather, not in two phases."""
-    if not built.sends_one_message:
+    if not state.traced.chain.one_message.is_used:
         return []
     return ["the two workers exchange their compressed values in one message"]
-
-
-def format_shapes(batch: PyTree) -> str:
-    """Formats the shapes of a batch, as in ``x: float32[8, 4], y: int32[8]``."""
-    if not isinstance(batch, jax.ShapeDtypeStruct):
-        return ", ".join(f"{path}: {format_array_type(x)}" for path, x in leaves_with_paths(batch))
-    return format_array_type(batch)

@@ -1,7 +1,7 @@
 """The ``Trainer`` class, jdml's main entry point.
 
 The class validates arguments and delegates the work. ``task`` traces the user's program,
-``planning`` decides how to distribute it, and ``state`` owns the arrays. The training step, the
+``planner`` gives it to the builder, and ``state`` owns the arrays. The training step, the
 loop and the checkpoints are implemented in ``jdml.train``.
 """
 
@@ -55,7 +55,6 @@ from jdml.train.running.sources import is_list
 from jdml.train.saving.folder import absolute
 from jdml.train.saving.reading import retry_if_removed
 from jdml.trainer import arguments
-from jdml.trainer.compilation.persistent_cache import use_default_cache
 from jdml.trainer.debug.nans import find_nan
 from jdml.trainer.debug.verify import TrainerUnderTest
 from jdml.trainer.fit import stopped
@@ -65,8 +64,9 @@ from jdml.trainer.fit.loss_plot import plot_losses
 from jdml.trainer.fit.private_runs import check_enforce_budget
 from jdml.trainer.fit.request import FitRequest
 from jdml.trainer.options import OptimizerPaths, TrainerOptions
+from jdml.trainer.persistent_cache import use_default_cache
 from jdml.trainer.plan_messages import describe_for_report, describe_one_message
-from jdml.trainer.planning.planner import StepPlanner
+from jdml.trainer.planner import TaskPlanner
 from jdml.trainer.state.held import HeldTrainState, HeldWeights
 from jdml.trainer.state.overflow import warn_of_overflow
 from jdml.trainer.state.trainer_state import TrainerState
@@ -280,7 +280,7 @@ class Trainer:
         bandwidth: float | None = None,
         **unknown: Never,
     ) -> None:
-        keywords = TrainerOptions.__dataclass_fields__.keys() - {"kept_workers"}
+        keywords = TrainerOptions.__dataclass_fields__.keys() - {"kept_workers", "annotations_fit"}
         if "codec" in unknown:
             raise TypeError(
                 "Trainer() takes a codec in its optimizer, as in "
@@ -335,10 +335,10 @@ class Trainer:
             with hiding_user_mesh(task.tracer.user):
                 if chooser.reader.is_joined and not task.loss_per_worker:
                     check_no_pairing_in_loss(task)
-                planner = StepPlanner(task, initial.on_devices, self._log, own_mesh)
+                planner = TaskPlanner(task, initial.on_devices, self._log, own_mesh)
                 planner.log_layout()
                 planner.refuse_if_too_large(initial.on_devices)
-        plan = planner.current.plan
+        plan = planner.plan
         user = task.tracer.user or UserMesh(plan.mesh.value, plan.mesh.value)
         self._boundary = MeshBoundary(user, task.tracer.needs_explicit_axes)
         planner.on_new_mesh = self._boundary.move_to
@@ -363,13 +363,13 @@ class Trainer:
     def specs(self) -> PyTree:
         """The spec of each parameter."""
         self._show_mesh()
-        return self._boundary.specs_to_user(self._state.planner.current.plan.specs.value)
+        return self._boundary.specs_to_user(self._state.planner.plan.specs.value)
 
     @_on_planner_mesh
     def _show_mesh(self) -> None:
         """Makes the mesh final without communicating, since only one process may be reading it."""
         planner = self._state.planner
-        if planner.current.mesh.is_multi_process:
+        if planner.mesh.is_multi_process:
             planner.is_mesh_seen = True
         else:
             self._state.settle_mesh()
@@ -712,7 +712,7 @@ class Trainer:
     @_on_planner_mesh
     def lower(self) -> jax.stages.Lowered:
         """Lowers the step for the example batch like ``jax.jit(...).lower``; allocates nothing."""
-        return self._state.planned_step.lower()
+        return self._state.planned_step.program.lower()
 
     @_on_final_mesh
     def lower_evaluation(self, batch: PyTree) -> jax.stages.Lowered:
@@ -723,7 +723,7 @@ class Trainer:
     def abstract_state(self) -> TrainState:
         """The shapes and shardings of the training state; frozen parameters are None in it."""
         self._show_mesh()
-        return self._boundary.to_user(self._state.planner.current.abstract)
+        return self._boundary.to_user(self._state.planner.state.abstract)
 
     @_on_planner_mesh
     def explain(self) -> Report:
@@ -734,10 +734,9 @@ class Trainer:
         several processes, all must call this method before the first step, or if workers share a
         loss.
         """
-        planner = self._state.planner
-        with planner.muted():
-            built = self._state.planned_step
-        return explain(describe_for_report(built, planner.program), self._log)
+        with self._state.planner.muted():
+            planned = self._state.planned_step
+        return explain(describe_for_report(planned), self._log)
 
     @_on_final_mesh
     def verify(self, batch: PyTree, *, tolerance: float | None = None) -> Verification:
@@ -801,4 +800,4 @@ def describe_new_exchange(trainer: Trainer) -> list[str]:
 
     Otherwise the list is empty. This is for callers that give the Trainer a quiet console.
     """
-    return describe_one_message(trainer._state.planner.current)
+    return describe_one_message(trainer._state.planner.state)

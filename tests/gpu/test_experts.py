@@ -104,7 +104,9 @@ def test_a_users_ragged_dot_fits_within_twice_its_operations(num_gpus):
     assert all("experts_overflow" in wait.source for wait in launches(compiled).waits)
     assert memory <= 24e9 / num_gpus
     layout = mesh_to_layout(trainer.mesh)
-    estimate = trainer._state.planner._costs.model.get_run(layout, 64e9).estimate(layout)
+    estimate = trainer._state.planner.example.loss.costs.model.get_run(layout, 64e9).estimate(
+        layout
+    )
     # The planner adds up gradients and activations, which do not all exist at one time.
     assert memory <= estimate.memory.total <= 1.5 * memory
 

@@ -23,8 +23,8 @@ from jdml.step.verify.exchange_errors import ExchangeCheck
 from jdml.step.verify.memory import choose_reference
 from jdml.step.verify.outcome import StepOutcome, compute_distances, relative_errors
 from jdml.step.verify.step_under_test import ReferenceInputs, without_codecs
-from jdml.train.step.assembly import lower_for_shapes
 from jdml.train.step.diagnostics import MEAN_GRADIENTS
+from jdml.train.step.function import place_shapes
 from jdml.trainer.debug import verify as trainer_verify
 from jdml.trainer.debug.reference import OtherInputs
 from jdml.trainer.task.loss_call import LossExtras
@@ -95,14 +95,14 @@ def test_a_custom_step_is_verified_on_512_tokens(monkeypatch):
     on_shapes = property(lambda tapped: return_shapes(make_jitted(tapped), tapped.mesh))
     monkeypatch.setattr(TappedProgram, "with_taps", on_shapes)
     monkeypatch.setattr(outcomes, "_counts_as_floats", lambda array: array)
-    leaves = program.signature.abstract_leaves
+    leaves = program.function.signature.abstract_leaves
     run, layout, memory = fit(CustomStepUnderTest(lambda _: (program, leaves)), budget)
     # The state and two outcomes have 11 float32 copies of the 8 billion weights.
     print(f"jdml.jit: {memory.peak / 1e9:.1f} GB per GPU")
     assert 11 * 4 * 8.03e9 / 8 < memory.peak < budget.usable
 
     # The count has the reference's temporaries where it measures errors, so those must be smaller.
-    run = layout.place(run, program.signature.batch_dims)
+    run = layout.place(run, program.function.signature.batch_dims)
     before = run.name_old_values(run.inputs)
     errors = compile_on(program.mesh, relative_errors, run.outcome, run.outcome, before)
     distances = compile_on(program.mesh, compute_distances, run.outcome, run.outcome)
@@ -114,7 +114,7 @@ def test_a_trainer_is_verified_on_512_tokens(monkeypatch):
     budget = get_memory_budget(devices)
     arguments = create_model, padded_cross_entropy, OPTIMIZER, make_batch(4096)
     state = jdml.Trainer(*arguments, devices=devices, console=QUIET)._state
-    held = state.planned_step.abstract
+    held = state.planned_step.program.function.layout.abstract
     key = jax.eval_shape(jax.random.key, 0)
     scalar = jax.ShapeDtypeStruct((), "float32")
 
@@ -122,9 +122,9 @@ def test_a_trainer_is_verified_on_512_tokens(monkeypatch):
         batch = under_test.batch
         # The step runs without its optimizer, on a copy of the weights that it donates.
         init_state, step, _ = under_test._build_step(change_plan, has_update, (MEAN_GRADIENTS,))
-        task = state.planned_step.task
+        task = state.task
         copy = init_state.abstract(task.params, key, task.model_state)
-        lower = functools.partial(lower_for_shapes, step, copy, batch)
+        lower = functools.partial(step.lower, copy, place_shapes(step.config, batch))
         step_bytes = peak_bytes(compile_for_mesh(lower, under_test.mesh, is_attached=False))
         assert count_device_bytes(held) + step_bytes < budget.usable
 

@@ -97,7 +97,7 @@ def test_a_shifted_state_equals_one_that_began_at_the_shifted_weights(name):
     found = np.full(layout.size, np.nan, np.float32)
     weights.read(state.params, found)
     # An island shares its workers' mean, also if its method has another result, such as a center.
-    mean, _ = average_workers(made.step.program.config.region, made.step.per_worker, state)
+    mean, _ = average_workers(made.step.config.region, made.step.per_worker, state)
     np.testing.assert_array_equal(found, vector_of(layout, mean))
     assert_same(weights.placed(found), mean)
 

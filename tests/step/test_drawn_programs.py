@@ -78,13 +78,9 @@ KNOWN_DIFFERENCES = {
             program.has_workers and program.has_stages and program.operation == "shard_map"
         ),
     ),
-    "the Trainer has no ZeRO with a codec": KnownDifference(
-        ["the Trainer refuses the program"],
+    "a codec makes the Trainer's replicas workers, which ZeRO leaves whole": KnownDifference(
+        ["bytes"],
         lambda program: "codec" in program.options and "zero" in program.keywords,
-    ),
-    "the Trainer refuses a ZeRO stage that its workers cannot use, and jit warns": KnownDifference(
-        ["the Trainer refuses the program"],
-        lambda program: program.has_workers and "zero" in program.keywords,
     ),
     "only the Trainer chooses the micro-batches of separate losses": KnownDifference(
         ["jit refuses the program"],
@@ -100,8 +96,6 @@ KNOWN_DIFFERENCES = {
 def may_be_refused(program: Program) -> bool:
     """Whether the manual gives both entry points a reason to refuse the program."""
     if program.has_stages and {"float16", "fsdp_codec"} & set(program.options):
-        return True
-    if program.has_workers and "zero" in program.keywords:
         return True
     is_opaque = program.operation in ("shard_map", "pure_callback")
     return program.has_micro_batches and (program.mixes_examples or is_opaque)

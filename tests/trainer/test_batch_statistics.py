@@ -96,13 +96,13 @@ def test_micro_batches_have_the_balancing_loss_of_the_whole_batch(options):
     loss = trainer.step(X)["loss"]
     assert_is_plain(trainer.model, loss)
     assert_trainer_split(trainer)
-    assert step_of(trainer, X).step.cut.passes == 2
+    assert step_of(trainer, X).program.function.gradient.loss.split_report.passes == 2
 
 
 def test_with_a_codec():
     trainer = make(optax.chain(mean_gradients("data", int8()), SGD), mesh={"data": 2}, accumulate=4)
     assert trainer.verify(X)
-    assert step_of(trainer, X).step.cut.is_exact
+    assert step_of(trainer, X).program.function.gradient.loss.split_report.is_exact
     # Apart from the payloads, the workers exchange only each layer's counts and probabilities.
     sent = collectives(trainer.lower().compile(), trainer.mesh)
     others = [x for x in sent if set(x.dtypes) != {"u8"}]

@@ -8,7 +8,6 @@ import pytest
 
 import jdml
 from jdml.aggregate import average_params, mean_gradients
-from jdml.trainer.planning.roles import declare_roles
 from tests.support.plans import step_of
 
 pytestmark = pytest.mark.slow
@@ -84,14 +83,13 @@ def test_a_device_holds_its_share(tx, mesh, options, num_shards):
     weight_bytes = count_bytes(WEIGHTS) / (1 if "zero" in options else num_shards)
     # The rest is the batch, and the statistics of 128 × 128, which are too small to shard.
     assert held < 1.2 * (state_bytes / num_shards + weight_bytes)
-    built = step_of(trainer, X)
-    assert declare_roles(built, None).state_bytes == pytest.approx(held, abs=X.nbytes)
+    assert step_of(trainer, X).layout.state_bytes == pytest.approx(held, abs=X.nbytes)
     assert_trains_like_optax(trainer, tx)
 
 
 def test_a_method_keeps_the_layout_of_its_state():
     tx = optax.chain(FLAT, average_params("data", every=2, outer=SHAMPOO))
-    (path,) = step_of(make(tx, {"data": 2, "fsdp": 2}), X).large_state_paths
+    (path,) = step_of(make(tx, {"data": 2, "fsdp": 2}), X).program.function.layout.large_state_specs
     assert path == "0/0/trace"
 
 

@@ -139,7 +139,7 @@ def test_no_term_is_copied_into_another_order():
 )
 def test_other_exchanges_keep_their_topology(codec, workers):
     trainer, _ = trainer_of(optax.chain(mean_gradients("data", codec), SGD), mesh={"data": workers})
-    assert not step_of(trainer, X).sends_one_message
+    assert not step_of(trainer, X).program.function.layout.traced.chain.one_message.is_used
 
 
 @pytest.mark.slow

@@ -111,4 +111,4 @@ def test_no_gradient_of_the_zoo_escapes_the_codec(name):
         console=Console(quiet=True),
     )
     trainer.lower()
-    assert step_of(trainer, model.batch).step.program.loss.exact_gradients == ()
+    assert step_of(trainer, model.batch).program.function.gradient.loss.exact_gradients == ()

@@ -19,7 +19,7 @@ from jdml.compiler.planning.loop import run
 from jdml.train import NotFiniteError
 from jdml.train.monitor.metrics_log import read_metrics
 from jdml.train.running import save_clock
-from jdml.trainer.compilation import persistent_cache
+from jdml.trainer import persistent_cache
 from tests.support.compiling import compiling_lightly
 from tests.support.one_weight import make, rows, saved_steps, weight
 
@@ -144,7 +144,6 @@ def test_a_plan_holds_while_program_and_devices_are_the_same(tmp_path, monkeypat
 
 RESTARTED = """
 import json, sys, jax, jdml, numpy as np, optax
-from jdml.trainer.compilation import persistent_cache
 from jdml.compiler.planning.loop import run
 
 events, search = [], run.propose

@@ -131,10 +131,10 @@ def _lower_with_jit(
 def _read_plan(entry_point: Any) -> tuple[MemoryPolicy, list[StepPlan]]:
     """Returns the step's policy and the plan of each loss, which no public call gives as data."""
     if isinstance(entry_point, jdml.Trainer):
-        plan = entry_point._state.planned_step.plan
+        plan = entry_point._state.planned_step.loss.plan
         return plan.policy, [plan]
     compiled = entry_point._plans.plan_newest_memory()
-    return compiled.step.policy, [gradient.plan for gradient in compiled.step.gradients]
+    return compiled.step.policy, [gradient.plan for gradient in compiled.step.function.gradients]
 
 
 def _describe(program: Program, entry_point: Any, compiled: jax.stages.Compiled) -> Result:

@@ -91,6 +91,12 @@ def add_training_settings(
     )
 
 
+def apply_plan(task: LossTask, plan: StepPlan, user_pipeline: Pipeline | None = None) -> Any:
+    """Returns the task's loss after the passes that it still lacks for a training step."""
+    settings = get_attention_settings(plan.attention.value, first_device(plan.mesh.value))
+    return run_loss_passes(task.loss, add_training_settings(settings, task, plan, user_pipeline))
+
+
 def has_pipeline(task: LossTask, plan: StepPlan) -> bool:
     """Checks whether the loss runs in stages, either the plan's or the user's own."""
     return plan.stages.value is not None or task.has_custom_pipeline

@@ -18,6 +18,11 @@ from jdml.sharding.annotations import AnnotationReader, list_spec_axes
 from jdml.sharding.rules import Rules
 from jdml.sharding.user_mesh.roles import UserMesh, rename_spec
 
+INFERRED_SPECS = "inferred specs"
+"""Names the layout without the model's annotations, tried if the step is too large with them."""
+
+TOO_LARGE = "the step does not fit in memory with them; annotate more dims, or change mesh="
+
 
 class ModelAnnotations:
     """The annotations in a tree, as they apply to a mesh. One that is not usable raises no error.
@@ -174,3 +179,11 @@ def list_own_axes(user: UserMesh | None, options: PlanOptions) -> Sequence[str]:
     if user is None or isinstance(options.mesh, Mapping):
         return ()
     return user.mesh.axis_names
+
+
+def describe_ignored_annotations(paths: Sequence[str], reason: str) -> str:
+    """Returns the message for annotations that would have changed the specs at these paths."""
+    return (
+        f"the specs are inferred, without the sharding annotations of {quoted(paths, 2)}, "
+        f"because {reason}"
+    )

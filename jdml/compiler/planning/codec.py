@@ -7,13 +7,8 @@ import jax
 from jdml._checks import abridged
 from jdml.communicate.codecs.names import format_codec
 from jdml.communicate.fsdp import fsdp_request
-from jdml.compiler.planning.fsdp_exchange import (
-    MIN_SIZE,
-    choose_exact_exchange,
-    has_user_codec,
-)
+from jdml.compiler.planning.fsdp_exchange import MIN_SIZE, choose_exact_exchange, has_user_codec
 from jdml.compiler.planning.mesh import format_mesh
-from jdml.compiler.planning.planned_step import PlannedStep
 from jdml.compiler.step_plan import Decision, StepPlan
 from jdml.compiler.task import LossTask
 from jdml.runtime.warn import warn_once_per_job
@@ -69,19 +64,10 @@ def choose_exchange(task: LossTask, plan: StepPlan) -> Decision[QuantizationRequ
     return _QuantizedExchange(request, "user", gathered=gathered)
 
 
-def with_codec_report(plan: StepPlan, task: LossTask, step: PlannedStep) -> StepPlan:
-    """Adds :func:`describe_codec`'s message to the plan of a step's loss."""
-    if not isinstance(plan.fsdp_exchange, _QuantizedExchange):
-        return plan
-    step.lower()  # The step reuses this trace.
-    exchange = dataclasses.replace(plan.fsdp_exchange, effects=describe_codec(task, plan))
-    return dataclasses.replace(plan, fsdp_exchange=exchange)
-
-
 def describe_codec(task: LossTask, plan: StepPlan) -> tuple[str, ...]:
     """Says which weights the user's codec sends, if there is one. The step must be traced first."""
     if not isinstance(plan.fsdp_exchange, _QuantizedExchange):
-        return ()
+        return plan.fsdp_exchange.effects
     gathered = plan.fsdp_exchange.gathered
     sizes = [weight.size for weight in jax.tree.leaves(task.params)]
     share = sum(sizes[index] for index in gathered) / sum(sizes)

@@ -10,6 +10,8 @@ A *leaf* is an array among the flattened arguments, and is identified by its ind
 """
 
 import collections
+import dataclasses
+import functools
 import logging
 from collections.abc import Collection, Sequence
 from typing import Any
@@ -18,9 +20,18 @@ import jax
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
+from jdml._typing import PyTree
+from jdml.compiler.step_plan import Decision
 from jdml.custom_step.analysis.roles import StepAnalysis
-from jdml.custom_step.jit_step.state import ManualStep
-from jdml.custom_step.specs import get_mesh_sharding
+from jdml.custom_step.jit_step.roles import ManualStep
+from jdml.custom_step.layout import StepPlacement
+from jdml.custom_step.outer_code.sites import MergedSites
+from jdml.custom_step.planner import analyze_global_step
+from jdml.custom_step.program import ProgramSignature
+from jdml.custom_step.specs import choose_result_specs, get_mesh_sharding
+from jdml.custom_step.stored_plans import make_plan_store
+from jdml.custom_step.tasks import list_updated_leaves
+from jdml.custom_step.trace_reuse import TraceReuse
 from jdml.runtime.warn import log_once_per_job
 from jdml.sharding.batches.samples import sample_spec
 from jdml.sharding.multihost.arrays import is_on_mesh
@@ -30,11 +41,90 @@ from jdml.sharding.specs import specs as specs_by_rules
 from jdml.sharding.trees.divisibility import Note, fit_spec, log_notes
 from jdml.sharding.trees.state_specs import extend_specs_to_arguments
 from jdml.sharding.user_mesh.caller import get_callers_context
+from jdml.step.calls.function import number_leaves
 
 _log = logging.getLogger("jdml.sharding")
 
 
-def choose_shardings(
+@dataclasses.dataclass(frozen=True, kw_only=True, eq=False)
+class ManualSignature(ProgramSignature):
+    """The inputs and outputs of a program with the user's shardings.
+
+    Attributes:
+      leaf_shardings: The sharding of each leaf.
+      returned: Maps the position of a state argument to that of the output with its new value.
+      donates_state: Whether all state is donated that can be, and not only the named arguments.
+    """
+
+    step: ManualStep
+    leaf_shardings: list[NamedSharding]
+    returned: dict[int, int]
+    donates_state: bool
+
+    @functools.cached_property
+    def shardings(self) -> list[NamedSharding]:
+        return self.leaf_shardings
+
+    @functools.cached_property
+    def donated(self) -> list[int]:
+        analysis = self.layout.analysis
+        wanted = {index for index, info in enumerate(self.step.infos) if info.is_donated}
+        if self.donates_state:
+            wanted.update(self.step.list_donatable(analysis.trace, self.returned))
+        return sorted(wanted.intersection(list_updated_leaves(analysis)) - self.batch_dims.keys())
+
+    @functools.cached_property
+    def output_tree(self) -> PyTree:
+        """``(new state, other outputs)`` as result indices; None stands for an unchanged leaf."""
+        analysis = self.layout.analysis
+        variables, outputs = jax.tree.map(
+            lambda result: None if result in analysis.reused else result,
+            number_leaves(analysis.trace.results),
+        )
+        state = [variables] if self.step.num_variables else []
+        state += [outputs[position] for position in self.returned.values()]
+        others = [x for position, x in enumerate(outputs) if position not in self.returned.values()]
+        return tuple(state), tuple(others)
+
+    @functools.cached_property
+    def result_shardings(self) -> dict[int, NamedSharding | None]:
+        analysis = self.layout.analysis
+        chosen = super().result_shardings
+        for leaf in analysis.successors.keys() & self.batch_dims.keys():
+            chosen[analysis.successors[leaf]] = None  # The step's own constraints decide.
+        _, args = self.step.structure.unflatten(self.shardings)
+        _, outputs = number_leaves(analysis.trace.results)
+        for argument, position in self.returned.items():
+            results = jax.tree.leaves(outputs[position])
+            chosen.update(zip(results, jax.tree.leaves(args[argument]), strict=True))
+        return {result: chosen[result] for result in jax.tree.leaves(self.output_tree)}
+
+
+def make_signature(step: ManualStep, leaves: Sequence[Any]) -> ManualSignature:
+    """Traces the step, and applies the user's specs to it. Every process must call this."""
+    mesh = Decision(step.mesh, "user", "")
+    types, analysis = analyze_global_step(step, leaves, mesh, None)
+    state = step.list_state(analysis)
+    returned = step.match_outputs(analysis.trace, {step.infos[index].argument for index in state})
+    shardings = _choose_shardings(step, analysis, leaves, state, returned)
+    specs = [sharding.spec for sharding in shardings]
+    result_specs, _ = choose_result_specs(analysis, step.mesh)
+    store = make_plan_store(analysis, step.options)
+    # The two empty lists are the planned losses and the planner's messages: there are none.
+    return ManualSignature(
+        StepPlacement(analysis, mesh, specs, result_specs, [], MergedSites(analysis), [], store),
+        types,
+        workers=None,
+        sets_mesh=True,
+        traces=TraceReuse(analysis, types, had_mesh=True),
+        step=step,
+        leaf_shardings=shardings,
+        returned=returned,
+        donates_state=bool(step.options.donates_state),
+    )
+
+
+def _choose_shardings(
     step: ManualStep,
     analysis: StepAnalysis,
     leaves: Sequence[Any],

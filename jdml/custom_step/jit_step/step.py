@@ -13,6 +13,8 @@ Weights that are only read follow the rules too. The batch is found among the ot
 ``jdml.train.make_step``.
 """
 
+import dataclasses
+import logging
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -20,20 +22,41 @@ import jax
 from jax.sharding import Mesh
 
 from jdml._typing import PyTree
+from jdml.compiler.costs.chips.device_memory import read_step_memory
 from jdml.custom_step.arguments import flatten_call
 from jdml.custom_step.calling import StepCaller
-from jdml.custom_step.jit_step.plans import ManualPlans
-from jdml.custom_step.jit_step.program import ManualProgram
-from jdml.custom_step.jit_step.state import ManualOptions
+from jdml.custom_step.jit_step.roles import ManualOptions, ManualStep
+from jdml.custom_step.jit_step.shardings import ManualSignature, make_signature
 from jdml.custom_step.meshes import hiding_callers_mesh
 from jdml.custom_step.options import read_selectors
+from jdml.custom_step.runner import StepRunner
+from jdml.custom_step.runner_cache import RunnerMatch
+from jdml.custom_step.step_layout import lay_out
 from jdml.custom_step.step_log import StepLog
+from jdml.runtime.garbage import collecting_rarely
+from jdml.runtime.warn import log_once_per_job
 from jdml.sharding.constrain import use_rules
 from jdml.sharding.mesh import Sizes, as_mesh
 from jdml.sharding.multihost.batches import HostBatch, default_batch_axes
+from jdml.sharding.operations.gathered import warn_of_unused_codec
+from jdml.sharding.programs.memory import peak_bytes
+from jdml.sharding.programs.unreadable import skipped_if_unreadable
 from jdml.sharding.rules import Axis, Rules
 from jdml.sharding.trees.divisibility import entry_to_axes
 from jdml.sharding.user_mesh.explicit import with_auto_axes
+from jdml.sharding.user_mesh.roles import UserMesh
+from jdml.step.calls.arguments import CallArguments
+from jdml.step.calls.reader import CallStructure
+from jdml.step.planner import StepPlanner
+from jdml.step.program import StepProgram
+from jdml.step.tracebacks import with_short_tracebacks
+from jdml.step.unused_axes import warn_of_unused_axes
+from jdml.tracing.walk import walk_equations
+
+_log = logging.getLogger("jdml.sharding")
+
+_MAX_UNDONATED_SHARE = 0.75
+"""Beyond this share of a device's memory, the state is donated. The rest is for other arrays."""
 
 
 def jit_step(
@@ -118,7 +141,7 @@ def jit_step(
         argument_dims={} if sample_dims is None else sample_dims,
         host_batch=host_batch,
     )
-    return JittedStep(function, options, StepLog(None), ManualPlans)
+    return JittedStep(function, options, StepLog(None))
 
 
 class JittedStep(StepCaller):
@@ -138,9 +161,51 @@ class JittedStep(StepCaller):
         ``nnx.eval_shape``. The mesh may consist of compile-only devices, as from ``gpu_devices``.
         """
         with hiding_callers_mesh(self._options):
-            _, compiled = self._compile(self._plans.parse(args, kwargs))
-            assert isinstance(compiled.step, ManualProgram)
-            return compiled.step.lower_with_output_tree()
+            runner, compiled = self._compile(self._plans.parse(args, kwargs))
+            lowered = compiled.step.lower()
+        assert isinstance(runner.signature, ManualSignature)
+        lowered.out_tree = jax.tree.structure(runner.signature.output_tree)
+        return lowered
+
+    @with_short_tracebacks
+    @collecting_rarely()
+    def _plan_call(
+        self, call: CallArguments, leaves: Sequence[Any], structure: CallStructure
+    ) -> RunnerMatch:
+        """The user has chosen the layout, so the only decision is whether to donate the state."""
+        options = self._options
+        # Once the processes have passed different examples, assume that they always do.
+        if self._runners.has_seen_local_batches():
+            options = dataclasses.replace(options, host_batch="local")
+        step = ManualStep(self._function, options, call).on_mesh(UserMesh(options.mesh, self.mesh))
+        signature = make_signature(step, leaves)
+        step.pure.warn_of_shared_variables("use the module itself instead of its State")
+        planner = StepPlanner(lay_out(signature))
+        if options.donates_state is None and _nearly_fills_memory(planner.program):
+            log_once_per_job(
+                _log,
+                "jit_step: two copies of the state do not fit in a device's memory, so each step "
+                "deletes the old arrays. Copy those that you keep (jnp.copy), and pass "
+                "donate=True.",
+            )
+            signature = dataclasses.replace(signature, donates_state=True)
+            planner = StepPlanner(lay_out(signature))
+        program = planner.compile().step
+        traced = program.traced  # Tracing records what the check of the traffic needs.
+        if not any(isinstance(leaf, jax.core.Tracer) for leaf in leaves):  # Tracers lack shardings.
+            warn_of_unused_axes(
+                "jit_step",
+                UserMesh(self.mesh, self.mesh),
+                options.batch_axes,
+                (signature.abstract_leaves, signature.layout.result_specs),
+                lambda: walk_equations(traced.jaxpr),
+                lambda axis: f"batch={(*options.batch_axes, axis)}",
+            )
+        if (codec := options.rules.fsdp_codec) is not None:
+            warn_of_unused_codec("jit_step", codec, self.mesh, traced.jaxpr)
+        runner = StepRunner(signature, leaves, planner)
+        self._runners.add(runner, call, leaves, structure)
+        return runner, runner.find_misplaced(leaves)
 
     def _call_in_trace(self, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
         """Calls the program like a nested ``jax.jit``, so that the shardings still apply."""
@@ -156,3 +221,13 @@ class JittedStep(StepCaller):
     def _call_directly(self, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
         with use_rules(self.mesh, self._options.rules):
             return super()._call_directly(args, kwargs)
+
+
+def _nearly_fills_memory(program: StepProgram[Any]) -> bool:
+    """Compiles the program to check this, unless the devices report no limit, as CPUs do."""
+    attached = [device for device in jax.local_devices() if device in program.mesh.devices.flat]
+    if attached and (limit := read_step_memory(attached[0])):
+        compiled = program.lower().compile()
+        with skipped_if_unreadable("jit_step assumes that two copies of the state fit in memory"):
+            return peak_bytes(compiled) > _MAX_UNDONATED_SHARE * limit
+    return False

@@ -19,12 +19,13 @@ from jdml.compiler.step_plan import StepPlan
 from jdml.custom_step.analysis.used_gradients import find_ignored_paths
 from jdml.custom_step.equation_paths import walk_paths
 from jdml.custom_step.options import CALLER
-from jdml.custom_step.program import CustomProgram
+from jdml.custom_step.program import CustomFunction
 from jdml.custom_step.verify.outcomes import OutcomeNames
 from jdml.custom_step.verify.reference import PlainStep, list_leaves
 from jdml.custom_step.verify.tapped_program import TappedProgram
 from jdml.custom_step.verify.taps import Taps, select
 from jdml.sharding.mesh import WORKERS
+from jdml.step.program import StepProgram
 from jdml.step.quiet import without_warnings
 from jdml.step.verify.exchange_errors import (
     ExchangeCheck,
@@ -41,7 +42,7 @@ from jdml.step.verify.step_under_test import (
     StepUnderTest,
 )
 
-PlanCall = Callable[[dict[int, Any]], tuple[CustomProgram, list[Any]]]
+PlanCall = Callable[[dict[int, Any]], tuple[StepProgram[CustomFunction], list[Any]]]
 """Returns the program and the placed leaves of a call, after replacing some leaves by index."""
 
 
@@ -50,8 +51,9 @@ class CustomStepUnderTest(StepUnderTest):
 
     def __init__(self, plan_call: PlanCall, batch: dict[int, Any] | None = None) -> None:
         self._plan_call = plan_call
-        self._program, self._leaves = plan_call(batch or {})
-        _ = self._program.traced  # The step gives its own warnings, which later traces omit.
+        program, self._leaves = plan_call(batch or {})
+        _ = program.traced  # The step gives its own warnings, which later traces omit.
+        self._program = program.function
         signature = self._program.signature
         self._analysis = analysis = signature.layout.analysis
         mesh = self._program.mesh

@@ -18,7 +18,7 @@ from jdml.compiler.step_passes.overlap.barriers import OverlapSettings
 from jdml.compiler.step_plan import StepPlan
 from jdml.custom_step.gradient_call import TracedLoss
 from jdml.custom_step.planned_gradient import Gradients, PlannedGradient
-from jdml.custom_step.program import CustomProgram
+from jdml.custom_step.program import CustomFunction
 from jdml.custom_step.tasks import Arrays
 from jdml.custom_step.verify.taps import (
     Taps,
@@ -32,15 +32,17 @@ from jdml.tracing.call import trace_call
 _TAPS = -1  # The taps are returned under an index that no result of the step has.
 
 
-class TappedProgram(CustomProgram):
+class TappedProgram(CustomFunction):
     """A copy of ``program`` that donates nothing, with ``change_plan`` applied to each loss's plan.
 
     Attributes:
       untappable: The indices of the losses whose gradients cannot be returned, as in a while loop.
     """
 
-    def __init__(self, program: CustomProgram, change_plan: Callable[[StepPlan], StepPlan]) -> None:
-        super().__init__(program.signature, program.policy)
+    def __init__(
+        self, program: CustomFunction, change_plan: Callable[[StepPlan], StepPlan]
+    ) -> None:
+        super().__init__(program.signature, program.policy, program.xla_options)
         self.untappable = find_untappable_sites(self._analysis)
         for site, gradient in enumerate(self.gradients):
             plan = change_plan(gradient.plan)

@@ -31,7 +31,6 @@ from jdml.runtime.messages import run_on_rank0
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.platforms import first_device, platform
 from jdml.text import Batches, PackedBatches
-from jdml.train import Step
 from jdml.train.privacy.ledger import RunFolders
 from jdml.train.privacy.resuming import continue_run
 from jdml.train.running import runs
@@ -44,6 +43,7 @@ from jdml.train.running.settings import (
 )
 from jdml.train.saving.digest import digest_arrays, digest_shard
 from jdml.train.saving.folder import absolute
+from jdml.train.step.train_step import Step
 
 
 def run(

@@ -58,8 +58,8 @@ class DeviceWeights:
     """
 
     def __init__(self, made: Step, params: PyTree, model_state: PyTree, rule: Rule) -> None:
-        self._step, self._program = made.step, made.step._program
-        self.mesh = self._program.mesh
+        self._step = made.step
+        self.mesh = made.step.mesh
         abstract = made.init.abstract(params, 0, model_state)
         nodes = jax.tree.leaves(abstract.opt_state, lambda x: isinstance(x, optax.MultiStepsState))
         if any(isinstance(x, optax.MultiStepsState) for x in nodes):
@@ -67,7 +67,7 @@ class DeviceWeights:
                 "Islands set the optimizer's schedules to the job's step number, which "
                 "optax.MultiSteps does not count; use accumulate=N instead."
             )
-        trained = self._program.trained(params)
+        trained = self._step.layout.trained(params)
         self._structure = jax.tree.structure(trained)
         named = leaves_with_paths(trained)
         self.leaves = describe_leaves(trained)
@@ -86,7 +86,7 @@ class DeviceWeights:
 
     def trained(self, params: PyTree) -> PyTree:
         """All parameters without the frozen ones."""
-        return self._program.trained(params)
+        return self._step.layout.trained(params)
 
     def read(self, params: PyTree, into: Vector | None, spans: Spans = None) -> None:
         """Fills a vector with trained parameters; a process without a share passes None.
@@ -142,7 +142,7 @@ class DeviceWeights:
         """Returns the leaves of ``(params, opt_state)``, initialized from ``values``."""
         model_state = jax.tree.map(jnp.zeros_like, self._model_state)
         params = jax.tree.unflatten(self._structure, values)
-        state = self._program.initial_state(params, jax.random.key(0), model_state)
+        state = self._step.function.initial_state(params, jax.random.key(0), model_state)
         return jax.tree.leaves((state.params, state.opt_state))
 
     def _find_dependent_leaves(self) -> None:

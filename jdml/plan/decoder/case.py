@@ -37,7 +37,8 @@ from jdml.plan.decoder.sharding import (
 from jdml.plan.decoder.step import ChipStep
 from jdml.sharding import specs
 from jdml.sharding.mesh import get_batch_axes
-from jdml.train.step.assembly import assemble_step
+from jdml.step.gradients.config import get_step_axes
+from jdml.train import make_step
 
 
 @dataclasses.dataclass(frozen=True)
@@ -125,8 +126,9 @@ class Case(CompilableRun):
             loss_fn, param_specs = pipe, pipe.specs(param_specs)
             params = jax.eval_shape(pipe.arrange, params)
         chain = self.algorithm.chain(optax.adamw(3e-4))
-        init_state, step = assemble_step(
-            loss_fn, chain, mesh, has_workers=True, specs=param_specs, rules=rules
+        workers, batch_axes = get_step_axes(mesh, has_workers=True)
+        init_state, step = make_step(
+            loss_fn, chain, mesh, workers, param_specs, rules=rules, batch_axes=batch_axes
         )
         state = init_state.abstract(params)
         sharding = NamedSharding(mesh, P(get_batch_axes(mesh), "seq" if layout.seq > 1 else None))

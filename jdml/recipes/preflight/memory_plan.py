@@ -1,4 +1,4 @@
-"""Lets ``compile_step`` choose a job's micro-batches and remat, before its weights are loaded.
+"""Lets the planner's loop choose a job's micro-batches and remat, before its weights are loaded.
 
 The planner compiles the Trainer's step from shapes alone, and the decoder's formulas order the
 candidates. The decoder applies the savings itself. The planner's own rewrites of a loss would not
@@ -16,17 +16,16 @@ import jax
 from jdml.compiler.costs import factors
 from jdml.compiler.costs.chips.device_memory import max_over_processes
 from jdml.compiler.planning.loop.candidates import Candidate, Estimate
+from jdml.compiler.planning.loop.listed import ListedSpace
+from jdml.compiler.planning.loop.run import find_fastest_step
 from jdml.compiler.planning.loop.stored import StoredPlan
 from jdml.compiler.planning.memory_errors import StepTooLargeError
-from jdml.compiler.step_plan import NO_REMAT, Decision, MemoryPolicy, RematLevel
+from jdml.compiler.step_plan import NO_REMAT, MemoryPolicy, RematLevel
 from jdml.recipes.job.job import Job
 from jdml.recipes.job.options import JobOptions
 from jdml.recipes.layout.layout import DecoderPolicy, DeviceLayout
 from jdml.recipes.preflight.memory import MemoryProfile
 from jdml.recipes.resolve.resolver import with_values
-from jdml.step.compile import compile_step
-from jdml.step.options import CompileOptions
-from jdml.step.roles import ListedRoles
 from jdml.trainer.options import TrainerOptions
 
 TRUSTED_SHARE = 0.5
@@ -124,17 +123,18 @@ def _choose_step(
         return lowered
 
     step = _DecoderStep(lower_with, to_planner(layout.memory_policy))
-    mesh = Decision(layout.mesh, "user")
-    roles = ListedRoles(mesh=mesh, estimates=estimates, remedy=f"If it fails, {layout.remedy}")
+    budget = layout.memory_budget
+    options = _make_plan_options(layout)
+    remedy = f"If it fails, {layout.remedy}"
+    space = ListedSpace(
+        step.with_policy, layout.mesh, options, step.policy, budget, estimates, remedy
+    )
     # A stopped run's policy is compiled first, and stays if it fits.
     saved = StoredPlan("", Candidate(step.policy), size=0, min_budget=0)
-    options = CompileOptions(
-        _make_plan_options(layout),
-        layout.memory_budget,
-        checked=saved if layout.has_saved_policy else None,
-    )
+    remembered = saved.remember(budget) if layout.has_saved_policy else None
     with contextlib.suppress(StepTooLargeError):  # The caller refuses it, or reports it.
-        return tried[compile_step(step, roles, options).step.policy]
+        choice = find_fastest_step(space, lambda line: None, remembered=remembered)
+        return tried[choice.candidate.policy]
     # Of equal sizes, as after rejections without a size, the later has more savings.
     return min(reversed(tried.values()), key=lambda profile: max_over_processes(profile.step))
 

@@ -14,8 +14,12 @@ import jax
 from jax.sharding import Mesh, PartitionSpec
 
 from jdml._typing import PyTree
+from jdml.compiler.options import PlanOptions
+from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import NoEffectWarning
+from jdml.sharding.mesh import WORKERS, get_batch_axes
 from jdml.sharding.paths import leaves_with_specs
-from jdml.sharding.trees.divisibility import Note, get_leaf_shape
+from jdml.sharding.trees.divisibility import Note, count_shards, get_leaf_shape
 from jdml.sharding.trees.optimizer import add_axis
 
 
@@ -47,3 +51,11 @@ def choose_zero_specs(
     gradients = sharded if zero >= 2 else specs
     params = sharded if zero == 3 else specs
     return ZeroSpecs(sharded, gradients, params, notes)
+
+
+def warn_of_unused_zero(options: PlanOptions, mesh: Mesh, has_workers: bool) -> None:
+    """Warns if ``zero=`` has no devices over which it could shard a state."""
+    axes = [axis for axis in get_batch_axes(mesh) if not (has_workers and axis == WORKERS)]
+    if options.zero and count_shards(axes, mesh) == 1:
+        reason = "no mesh axis shards the batch" + (" of a worker" if has_workers else "")
+        warn_once_per_job(f"{options.caller}: zero= is unused, because {reason}.", NoEffectWarning)

@@ -116,7 +116,7 @@ class StepLogger:
         self._running: deque[CallRecord] = deque()
         self._buffered: list[CallRecord] = []
         self._uses_buffer = step.local_steps and spans_processes(step.mesh, step.workers)
-        self._not_shown = {"loss", *step.program.get_unweighted_metrics()}
+        self._not_shown = {"loss", *step.function.get_unweighted_metrics()}
         self._has_written = False
         self._array_means = ArrayMeans(monitoring.log)
         self.skips = SkipCounter(self._name, step, metrics_log.lazy_rows)
@@ -148,7 +148,7 @@ class StepLogger:
         if not self._buffered:
             return ""
         calls = [call.metrics for call in self._buffered]
-        self._encoded = LocalMetrics(calls, self._step.program, self._step.steps_per_call)
+        self._encoded = LocalMetrics(calls, self._step.function, self._step.steps_per_call)
         return self._encoded.encode() if self._encoded.nbytes <= MAX_ATTACHED_BYTES else None
 
     def receive_metrics(self, texts: Sequence[Any]) -> None:

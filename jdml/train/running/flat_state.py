@@ -26,11 +26,10 @@ class FlatState:
         return self.structure.unflatten(self.leaves)
 
 
-class FlatStep:
+class FlatStateCall:
     """A compiled step that takes a pytree or a ``FlatState``, and returns a flat one if it can."""
 
     def __init__(self, compiled: jax.stages.Compiled) -> None:
-        self.has_run = False
         self._compiled = compiled
         self._structure = jax.tree.structure(compiled.args_info[0][0])
         results: Any = compiled.out_tree

@@ -22,8 +22,8 @@ from jdml.train.running.flat_state import FlatState
 from jdml.train.running.history import StepHistory
 from jdml.train.running.nan_search import StepSearch
 from jdml.train.state import TrainState
-from jdml.train.step.compiled import TrainStep
 from jdml.train.step.layers.stacked import AnyState, get_unstacked_part
+from jdml.train.step.train_step import TrainStep
 
 StepCall = Callable[[Any, PyTree], tuple[AnyState | FlatState, Metrics]]
 

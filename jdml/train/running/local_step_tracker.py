@@ -59,7 +59,7 @@ class LocalStepTracker:
             exchange_branches = {
                 x.branches[0] for x in traffic.collectives if independent_axes & set(x.axes or ())
             }
-            self._forecast = make_forecast(step.program, exchange_branches, step.steps_per_call)
+            self._forecast = make_forecast(step.function, exchange_branches, step.steps_per_call)
         self.has_local_steps = self._forecast is not None
         if self.has_local_steps:
             self.update_forecast()

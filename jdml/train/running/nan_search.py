@@ -11,10 +11,10 @@ from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.user_mesh.explicit import on_auto_axes
 from jdml.step.nans import NanReport, NanSearch, Symptom, Tags
 from jdml.train.state import TrainState
-from jdml.train.step.compiled import TrainStep
-from jdml.train.step.program import StepProgram
+from jdml.train.step.function import UpdateFunction
+from jdml.train.step.train_step import TrainStep
 
-# One for each result of `StepProgram.plain_gradients`, in its order.
+# One for each result of `UpdateFunction.plain_gradients`, in its order.
 _SYMPTOMS = (
     Symptom("the loss is not finite."),
     Symptom(
@@ -37,14 +37,18 @@ class StepSearch:
 
     def __call__(self, state: TrainState, batch: PyTree) -> NanReport:
         step = self._step
-        program = step.jitted_for(batch).program
+        program = step.jitted_for(batch).function
         arguments = batch, state._replace(opt_state=()), step.frozen
         with on_auto_axes(step.mesh, arguments, explicit=True) as arguments:
             report = self._search.report(lambda: self._jitted(program, *arguments))
         return report or NanReport("the loss and all gradients are finite", is_found=False)
 
     def _track(
-        self, program: StepProgram, batch: PyTree, state: TrainState, frozen: tuple[jax.Array, ...]
+        self,
+        program: UpdateFunction,
+        batch: PyTree,
+        state: TrainState,
+        frozen: tuple[jax.Array, ...],
     ) -> Tags:
         """Traces the gradient computation, while tracking where values stop being finite."""
         inputs = {

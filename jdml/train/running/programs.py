@@ -7,7 +7,7 @@ until all have compiled it, and report the compile time and the bytes that a ste
 import functools
 import itertools
 import time
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import numpy as np
@@ -30,16 +30,16 @@ from jdml.sharding.programs.unreadable import (
     skipped_if_unreadable,
 )
 from jdml.sharding.user_mesh.explicit import call_on_auto_axes, convert_axis_types
+from jdml.step.planner import StepPlanner
+from jdml.step.program import StepProgram
 from jdml.train.loss_scale import DynamicLossScaleState
 from jdml.train.monitor.progress import log_if_slow
 from jdml.train.monitor.step_traffic import StepTraffic
-from jdml.train.running.flat_state import FlatState, FlatStep
+from jdml.train.running.flat_state import FlatState, FlatStateCall
 from jdml.train.running.live_state import LiveState
-from jdml.train.running.rounds import find_method_with_rounds
 from jdml.train.running.settings import MonitorSettings
 from jdml.train.state import TrainState
-from jdml.train.step.compiled import run_step
-from jdml.train.step.jitted import JittedStep
+from jdml.train.step.function import UpdateFunction
 from jdml.train.step.layers.stacked import AnyState, get_unstacked_part
 
 COMPILE_SECONDS = 3600.0
@@ -52,6 +52,17 @@ MAX_REPORTED_GATHERS = 3
 """XLA reshards some arrays by fully all-gathering them. This many of the largest are reported."""
 
 _compilation_counter = itertools.count()  # gives barriers the same names in every process
+
+
+class _Entry(NamedTuple):
+    """The compiled step for one shape of batch; see :class:`CompiledSteps`."""
+
+    planner: StepPlanner[UpdateFunction]
+    program: StepProgram[UpdateFunction]
+    call: FlatStateCall
+    traffic: StepTraffic
+    num_samples: int
+    position: int
 
 
 class CompiledSteps:
@@ -79,13 +90,13 @@ class CompiledSteps:
         self._step, self._mesh, self._workers = live.step, mesh, workers
         self._seconds_waited, live.seconds_waited = live.seconds_waited, 0.0
         self._monitoring = monitoring
-        # Maps a batch signature to (program, traffic, num_samples, index).
-        self._by_shapes: dict[Any, tuple[FlatStep, StepTraffic, int, int]] = {}
+        self._by_shapes: dict[Any, _Entry] = {}
 
     def select(self, batch: PyTree) -> bool:
         """Selects the program for this batch; returns False if it has yet to be compiled."""
         if (cached := self._by_shapes.get(_get_batch_signature(batch))) is not None:
-            self._selected, self.traffic, self.num_samples, self.index = cached
+            self._selected = cached
+            *_, self.traffic, self.num_samples, self.index = cached
         return cached is not None
 
     def compile(self, state: TrainState, batch: PyTree) -> None:
@@ -95,8 +106,15 @@ class CompiledSteps:
           ValueError: the processes have different programs.
         """
         compiled, traffic = self._compile(state, batch)
-        samples, index = self._count_samples(batch), len(self._by_shapes)
-        self._by_shapes[_get_batch_signature(batch)] = FlatStep(compiled), traffic, samples, index
+        planner = self._step.get_planner(batch)
+        self._by_shapes[_get_batch_signature(batch)] = _Entry(
+            planner,
+            planner.program,
+            FlatStateCall(compiled),
+            traffic,
+            self._count_samples(batch),
+            len(self._by_shapes),
+        )
         self.select(batch)
 
     def call(self, state: AnyState | FlatState, batch: PyTree) -> tuple[AnyState | FlatState, Any]:
@@ -104,29 +122,23 @@ class CompiledSteps:
         # Local steps are not counted: after a data error, their number may differ by process.
         if self._step.placer.is_active and self._step.placer.may_wait:
             order.count_step("a step")
-        call = functools.partial(self._call, self._selected, state, batch)
-        if self._selected.has_run:
-            return run_step(self._step, call, None, state, batch)
-        tree = state.tree() if isinstance(state, FlatState) else state
-        retry = functools.partial(self._call_replacement, tree, batch)
-        return run_step(self._step, call, retry, tree, batch)
 
-    def _call(self, program: FlatStep, state: AnyState | FlatState, batch: PyTree) -> Any:
-        extra_args = self._step.make_extra_args()
-        call = functools.partial(program, state, convert_axis_types(batch), *extra_args)
-        results = call_on_auto_axes(call, self._step.mesh)
-        program.has_run = True
-        return results
+        def run(program: StepProgram[UpdateFunction]) -> Any:
+            selected = self._selected
+            if program is not selected.program:  # The planner has replaced a program that failed.
+                tree = state.tree() if isinstance(state, FlatState) else state
+                call = FlatStateCall(self._step.lower(tree, batch, _program=program).compile())
+                selected = selected._replace(program=program, call=call)
+            arguments = convert_axis_types(batch), *self._step.make_extra_args()
+            results = call_on_auto_axes(
+                functools.partial(selected.call, state, *arguments), self._step.mesh
+            )
+            if selected is not self._selected:
+                self._selected = self._by_shapes[_get_batch_signature(batch)] = selected
+            return results
 
-    def _call_replacement(self, state: AnyState, batch: PyTree, jitted: JittedStep) -> Any:
-        """Calls another program for this batch, and selects it if that succeeds."""
-        step = self._step.fork(lambda batch: jitted).step
-        program = FlatStep(step.lower(state, batch).compile())
-        results = self._call(program, state, batch)
-        entry = program, self.traffic, self.num_samples, self.index
-        self._by_shapes[_get_batch_signature(batch)] = entry
-        self.select(batch)
-        return results
+        arrays = state.leaves if isinstance(state, FlatState) else state
+        return self._step.run_monitored(self._selected.planner, run, arrays)
 
     def _count_samples(self, batch: PyTree) -> int:
         if self._step.privacy is not None:
@@ -154,10 +166,10 @@ class CompiledSteps:
         set_status(f"compiling {name}", rare=True)
         with log_if_slow(log, "compiling the step"):
             lower = functools.cache(lambda: step.lower(state, batch))
-            jitted = step.jitted_for(batch)
-            jitted.check_hosts(name, lower)
+            program = step.jitted_for(batch)
+            program.xla_options.check_hosts(name, lower)
             compiled = lower().compile()
-        jitted.check_traffic(lambda: compiled)
+        program.check_traffic(lambda: compiled)
         # On CPU, the job fails if a process reaches the first collective 30 s after the others.
         if step.placer.is_active:
             barrier(f"compiled/{next(_compilation_counter)}", timeout=COMPILE_SECONDS)
@@ -187,7 +199,7 @@ class CompiledSteps:
         if not reason:
             return listed
         unknown = "what a step sends is unknown"
-        if find_method_with_rounds(self._step):
+        if self._step.layout.method_with_rounds:
             unknown += ", so saves and evaluations do not wait for the end of a round"
         self._monitoring.log(f"{unknown}: {reason}")
         return None

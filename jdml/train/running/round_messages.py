@@ -31,7 +31,7 @@ class RoundMessages:
         ):
             step, cost = self._step, "the workers wait for each other"
             if not step.results:
-                size = tree_nbytes(step.abstract_state.params) // step.program.config.num_workers
+                size = tree_nbytes(step.abstract_state.params) // step.config.num_workers
                 cost += f", and all-reduce their models of {format_bytes(size)} without a codec"
             self._report_interruption("eval_every", number, cost)
         if due.checkpoint and self._should_report_interruption(

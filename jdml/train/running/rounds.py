@@ -10,27 +10,12 @@ from collections import deque
 from collections.abc import Mapping
 from typing import Any
 
-import jax
-
-from jdml.aggregate.description import MethodDescription
 from jdml.train.monitor.metrics_log import MetricsLog
 from jdml.train.monitor.step_traffic import StepTraffic
 from jdml.train.step.make import TrainStep
 
 _MAX_UNREAD = 100
 """Older steps are read without a query. The devices have long finished them."""
-
-
-def find_method_with_rounds(step: TrainStep) -> MethodDescription | None:
-    """Returns the step's method with the shortest rounds, or None if there are no rounds.
-
-    There are none if all workers share their weights, or if some method exchanges in every step.
-    Methods without a ``MethodDescription`` are ignored.
-    """
-    methods = [x.description for x in step.methods]
-    if not any(jax.tree.leaves(step.per_worker.params)) or any(x.period == 1 for x in methods):
-        return None
-    return min(methods, key=lambda x: x.period or 0, default=None)
 
 
 class RoundTracker:
@@ -45,7 +30,7 @@ class RoundTracker:
     """
 
     def __init__(self, step: TrainStep, metrics_log: MetricsLog) -> None:
-        self.method, self.ends_are_known = find_method_with_rounds(step), False
+        self.method, self.ends_are_known = step.layout.method_with_rounds, False
         self._step, self._metrics_log = step, metrics_log
         self._unread: deque[tuple[int, Mapping[str, Any]]] = deque()
         # The last step known to end a round, and whether it ran since ``start``, as opposed to
@@ -53,12 +38,12 @@ class RoundTracker:
         self._last_end, self._has_seen_end = 0, False
         # Skipping a non-finite step also undoes its exchange. With local steps, however, a worker
         # that skips still takes part in the round.
-        self._undoes_steps = step.program.config.skip_not_finite and not step.local_steps
+        self._undoes_steps = step.config.skip_not_finite and not step.local_steps
 
     def start(self, traffic: StepTraffic) -> None:
         """Starts tracking after the last logged step, given the compiled step's collectives."""
         # Probe with dummy values: ``had_round`` gives None if these metrics cannot show a round.
-        branches = dict.fromkeys(self._step.program.get_unweighted_metrics(), 0)
+        branches = dict.fromkeys(self._step.function.get_unweighted_metrics(), 0)
         has_branch_metrics = (
             traffic.had_round(branches) is not None and self._step.steps_per_call == 1
         )

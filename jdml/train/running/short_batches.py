@@ -30,7 +30,7 @@ from jdml.sharding.batches.samples import resolve_sample_dims
 from jdml.sharding.trees.divisibility import count_shards, entry_to_axes
 from jdml.step.gradients.objective import make_plain_loss
 from jdml.train.running.batch_sizes import get_sizes
-from jdml.train.step.compiled import TrainStep
+from jdml.train.step.train_step import TrainStep
 
 RepeatCounter = Callable[[int], int]
 """A function from the size of a global batch to the number of copies that the step needs."""
@@ -38,7 +38,7 @@ RepeatCounter = Callable[[int], int]
 
 def count_repeats(step: TrainStep, size: int) -> int:
     """The :data:`RepeatCounter` of a step from ``make_step``."""
-    config = step.program.config.loss_config
+    config = step.config.loss_config
     num_micro_batches = config.accumulate
     if isinstance(config.loss_fn, StagedLoss):
         num_micro_batches *= config.loss_fn.micro_batches
@@ -114,7 +114,7 @@ def _make_repeat_fn(dim: int, repeats: int, sharding: NamedSharding | None) -> A
 
 def _find_change(step: TrainStep, batch: PyTree, repeats: int) -> AveragingDifference | None:
     """Returns the reason why repeating the batch changes the step's loss, if one is found."""
-    config = step.program.config.loss_config
+    config = step.config.loss_config
     try:
         difference = _find_loss_difference(step, batch)
     except Exception:  # Some losses can be traced only inside the step, which proves nothing.
@@ -131,7 +131,7 @@ def _find_change(step: TrainStep, batch: PyTree, repeats: int) -> AveragingDiffe
 
 def _find_loss_difference(step: TrainStep, batch: PyTree) -> AveragingDifference | None:
     """Returns why the loss of a batch is not the mean of the losses of its parts, if it is not."""
-    config, layout = step.program.config, step.program.layout
+    config, layout = step.config, step.layout
 
     def loss(params: PyTree, model_state: PyTree, batch: PyTree, key: jax.Array) -> PyTree:
         value, _ = make_plain_loss(config)(params, model_state, batch, key)

@@ -43,7 +43,7 @@ class SkipCounter:
     """
 
     def __init__(self, name: str, step: TrainStep, earlier: Sequence[_Row] = ()) -> None:
-        self._name, self._skips_not_finite = name, step.program.config.skip_not_finite
+        self._name, self._skips_not_finite = name, step.config.skip_not_finite
         self._last: _Row = {}
         self._consecutive_skips = 0
         self._overflows: list[int] = []  # the recent steps whose loss has overflowed

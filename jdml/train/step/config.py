@@ -48,6 +48,7 @@ class StepConfig(GradientConfig):
     privacy: Privacy | None
     before_step: Callable[[PyTree, PyTree], PyTree] | None = None
     after_update: Callable[[Any, Any], PyTree] | None = None
+    steps_per_call: int = 1
     separate_models: bool = False
     diagnostics: bool = False
     rules_version: int | None = None

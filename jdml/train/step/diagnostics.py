@@ -20,7 +20,7 @@ from jdml.step.gradients.interface import Gradients
 from jdml.step.workers.chain import get_chain_metrics
 from jdml.train.step.config import StepConfig
 from jdml.train.step.consensus import mean_over_dim_0
-from jdml.train.step.layout import StateShardings
+from jdml.train.step.state_roles import StateShardings
 
 GRAD_NORM, LEARNING_RATE = "grad_norm", "learning_rate"
 

@@ -24,7 +24,7 @@ from jdml.sharding.programs.byte_counting import count_bytes_over
 from jdml.sharding.trees.divisibility import count_shards, entry_to_axes
 from jdml.sharding.user_mesh.explicit import call_on_auto_axes
 from jdml.train.step.consensus import spans_processes
-from jdml.train.step.program import StepProgram
+from jdml.train.step.function import UpdateFunction
 
 Array = npt.NDArray[Any]
 
@@ -52,8 +52,10 @@ class LocalMetrics:
       steps_per_call: If above 1, each metric has a leading dim of this size.
     """
 
-    def __init__(self, calls: Sequence[Metrics], program: StepProgram, steps_per_call: int) -> None:
-        self._mesh, self._config = program.mesh, program.config
+    def __init__(
+        self, calls: Sequence[Metrics], program: UpdateFunction, steps_per_call: int
+    ) -> None:
+        self._mesh, self._config = program.config.mesh, program.config
         self._num_steps = len(calls) * steps_per_call
         join: Any = np.stack if steps_per_call == 1 else np.concatenate
         steps = jax.tree.map(lambda *xs: join([fetch_local_shards(x) for x in xs]), *calls)

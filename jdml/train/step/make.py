@@ -11,7 +11,6 @@ A *worker* is one position on the worker mesh axis, that is, one data-parallel r
 4. JAX's types show which leaves of the new state differ between workers (``jdml.train.state``).
 """
 
-import dataclasses
 from collections.abc import Callable, Sequence
 from typing import Any, Literal
 
@@ -22,7 +21,6 @@ from jax.sharding import Mesh
 from jdml._checks import check_int
 from jdml._typing import PyTree
 from jdml.compiler.gradient_passes.frozen import FrozenSelector
-from jdml.compiler.step_passes.overlap.scans import can_overlap_scans
 from jdml.compiler.xla_options import check_compiler_options
 from jdml.sharding import Rules
 from jdml.sharding.mesh import Sizes, as_mesh
@@ -30,11 +28,10 @@ from jdml.sharding.multihost.batches import HostBatch
 from jdml.sharding.trees.optimizer import OptimizerMemory, ZeroStage
 from jdml.step.gradients.config import WorkerMapping
 from jdml.train.privacy.settings import Privacy
-from jdml.train.step.compiled import Init as Init
-from jdml.train.step.compiled import Step as Step
-from jdml.train.step.compiled import TrainStep as TrainStep
 from jdml.train.step.config import StepConfig
-from jdml.train.step.program import StepProgram
+from jdml.train.step.train_step import Init as Init
+from jdml.train.step.train_step import Step
+from jdml.train.step.train_step import TrainStep as TrainStep
 from jdml.train.step.validate import normalize_axes
 
 
@@ -233,6 +230,7 @@ def make_step(
         given_mapping=mapping,
         before_step=before_step,
         frozen=frozen,
+        steps_per_call=steps_per_call,
         skip_not_finite=skip_not_finite,
         in_backward=in_backward,
         local_steps=local_steps,
@@ -246,21 +244,6 @@ def make_step(
         diagnostics=diagnostics,
         separate_models=separate_models or getattr(loss_fn, "separate_models", False),
     )
-    return make_step_from_config(config, steps_per_call, compiler_options, host_batch)
-
-
-def make_step_from_config(
-    config: StepConfig,
-    steps_per_call: int,
-    compiler_options: dict[str, Any] | None,
-    host_batch: HostBatch,
-) -> Step:
-    """Builds ``(init_state, step)`` like :func:`make_step`, from a ``StepConfig``."""
-    # These steps have loops of their own, which order their collectives.
-    has_own_loop = config.is_pipeline or config.privacy or config.in_backward
     check_compiler_options("make_step", compiler_options)
-    if can_overlap_scans(compiler_options) and not has_own_loop:
-        config = dataclasses.replace(config, overlaps_scans=True)
-    program = StepProgram(config)
-    step = TrainStep(program, steps_per_call, compiler_options, host_batch)
-    return Step(Init(program, step), step)
+    step = TrainStep(config, compiler_options, host_batch)
+    return Step(Init(step), step)

@@ -32,7 +32,7 @@ from jdml.compiler.gradient_passes.frozen import filter_trainable, unwrap_lookah
 from jdml.sharding.multihost.arrays import is_key, put_local_shards
 from jdml.sharding.user_mesh.explicit import call_on_auto_axes
 from jdml.train.state import TrainState
-from jdml.train.step.program import StepProgram, make_step_keys
+from jdml.train.step.function import UpdateFunction, make_step_keys
 
 HORIZON = 1024
 """The number of calls of the step that one forecast covers."""
@@ -67,7 +67,7 @@ class RoundForecast:
 
 
 def make_forecast(
-    program: StepProgram, branches: Collection[Branch], steps_per_call: int
+    program: UpdateFunction, branches: Collection[Branch], steps_per_call: int
 ) -> RoundForecast | None:
     """Returns the forecast for these branches, or None if the state does not determine them."""
     layout = program.layout
@@ -80,7 +80,7 @@ def make_forecast(
     )
     loss = jax.ShapeDtypeStruct((), jnp.result_type(float))
     scan = functools.partial(_takes_branch, program, branches, steps_per_call)
-    traced = call_on_auto_axes(jax.make_jaxpr(scan), program.mesh, state, gradients, loss)
+    traced = call_on_auto_axes(jax.make_jaxpr(scan), program.config.mesh, state, gradients, loss)
     jaxpr, is_used = dce_jaxpr(traced.jaxpr, [True])
 
     # Every input that survives dead code elimination must be a counter in the state.
@@ -92,9 +92,9 @@ def make_forecast(
         return None
     run = jax.jit(
         lambda counters: jax.core.eval_jaxpr(jaxpr, traced.consts, *counters)[0],
-        out_shardings=jax.NamedSharding(program.mesh, jax.P()),
+        out_shardings=jax.NamedSharding(program.config.mesh, jax.P()),
     )
-    return RoundForecast(run, program.mesh, used)
+    return RoundForecast(run, program.config.mesh, used)
 
 
 def _may_be_counter(leaf: Any, is_per_worker: bool) -> bool:
@@ -102,7 +102,7 @@ def _may_be_counter(leaf: Any, is_per_worker: bool) -> bool:
 
 
 def _takes_branch(
-    program: StepProgram,
+    program: UpdateFunction,
     branches: Collection[Branch],
     steps_per_call: int,
     state: TrainState,
@@ -116,7 +116,7 @@ def _takes_branch(
 
     def update(state: TrainState, _: Any) -> tuple[TrainState, jax.Array]:
         params, opt_state = program.config.region.run(
-            program.chain.update,
+            program.layout.traced.chain.update,
             (gradients, state.params, state.opt_state, loss, make_step_keys(state, 1)[1]),
             (per_worker, flags.params, flags.opt_state, False, False),
             (flags.params, flags.opt_state),

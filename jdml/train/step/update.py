@@ -32,8 +32,8 @@ from jdml.tracing.scopes import UPDATE_SCOPE
 from jdml.train.privacy.settings import reject_unsupported
 from jdml.train.state import TrainState
 from jdml.train.step.config import StepConfig
-from jdml.train.step.layout import StateShardings
 from jdml.train.step.skipping import SKIPPED
+from jdml.train.step.state_roles import StateShardings
 
 
 def combine_workers(

@@ -14,12 +14,11 @@ from jdml._checks import abridged
 from jdml._typing import PyTree
 from jdml.runtime.messages import all_gather
 from jdml.step.nans import NanReport
-from jdml.train import TrainState, TrainStep
+from jdml.train import Step, TrainState, TrainStep
 from jdml.train.running.batch_arrays import as_arrays
 from jdml.train.running.history import PastStep, StateCopy, StepHistory
 from jdml.train.running.nan_search import StepSearch
 from jdml.train.running.recovery import find_non_finite_paths
-from jdml.train.step.compiled import Step
 from jdml.trainer.state.held import HeldTrainState
 from jdml.trainer.state.trainer_state import TrainerState
 from jdml.trainer.task.batches import unwrap_batch

@@ -46,13 +46,13 @@ from jdml.tracing.primitives import get_named_axes, get_primitive_name
 from jdml.tracing.walk import walk_equations
 from jdml.train import TrainState, TrainStep
 from jdml.train.loss_scale import DynamicLossScaleState, dynamic_loss_scale
-from jdml.train.step.compiled import Init, make_gradient_reporting_step
 from jdml.train.step.diagnostics import MEAN_GRADIENTS, WORKER_GRADIENTS
-from jdml.train.step.program import make_step_keys
-from jdml.trainer.compilation.step import build_step
+from jdml.train.step.function import make_step_keys
+from jdml.train.step.train_step import Init
 from jdml.trainer.debug.reference import ChainMeans, OtherInputs, ReferenceStep, find_means
 from jdml.trainer.state.held import HeldTrainState, copy_with_sharding
 from jdml.trainer.state.trainer_state import TrainerState
+from jdml.trainer.task.declaration import make_config
 from jdml.trainer.task.loss_call import LossExtras
 from jdml.trainer.task.task import Task
 
@@ -61,33 +61,33 @@ class TrainerUnderTest(StepUnderTest):
     """The Trainer's next step; with ``saves_memory``, the reference gets remat and chunks."""
 
     def __init__(self, state: TrainerState, batch: PyTree, saves_memory: bool = False) -> None:
-        planned = state.planned_step
-        task = planned.task
-        batch = planned.step.place(batch) if jax.process_count() > 1 else batch
+        self._plan = state.planned_step.loss.plan
+        planner = state.planner
+        task = planner.task
+        batch = planner.step.place(batch) if jax.process_count() > 1 else batch
         self._state = state
         self._saves_memory = saves_memory
-        self._plan = planned.plan
-        self._emulated_workers = _num_reference_workers(task, planned.mesh.shape[WORKERS])
+        self._emulated_workers = _num_reference_workers(task, planner.mesh.shape[WORKERS])
         # What the reference computes, for estimating its memory.
         self._task = task.replace(loss=task.model_loss, batch=jax.eval_shape(lambda x: x, batch))
         if saves_memory:
             self._task = dataclasses.replace(self._task, loss=self._save_memory(task.model_loss))
         super().__init__(
-            mesh=planned.mesh,
+            mesh=planner.mesh,
             options=task.options,
             batch=batch,
             sample_dims=task.sample_dims,
-            num_parts=_count_batch_parts(task, planned.plan),
+            num_parts=_count_batch_parts(task, self._plan),
             jaxpr=task.jaxpr,
             jaxpr_arguments=task.params,
-            state_bytes=describe(planned.abstract).bytes_per_device,
+            state_bytes=describe(planner.state.abstract).bytes_per_device,
             num_workers=self._emulated_workers or 1,
             is_tied_to_mesh=refers_to_devices(task.jaxpr.consts, walk_equations(task.jaxpr)),
             needs_current_mesh=True,
         )
 
     def list_plans(self) -> list[StepPlan]:
-        return [self._state.planner.step_for(self.batch).plan]
+        return [self._state.planner.for_batch(self.batch).loss.plan]
 
     def with_batch(self, batch: PyTree) -> StepUnderTest:
         smaller = TrainerUnderTest(self._state, batch)
@@ -208,16 +208,14 @@ class TrainerUnderTest(StepUnderTest):
         reported: tuple[str, ...],
     ) -> tuple[Init, TrainStep, dict[str, P]]:
         """Returns a step that reports its gradients, and the specs in which workers send them."""
-        planned = self._state.planner.step_for(self.batch)
-        specs = dict(planned.step.program.chain.wire_specs)
-        plan = change_plan(planned.plan)
+        planner = self._state.planner.for_batch(self.batch)
+        plan = change_plan(planner.loss.plan)
         if plan.is_optimized.value and is_falling_back():  # The optimized attempt has failed.
             plan = plan.without_optimizations()
-        if not has_update:
-            planned = build_step(_without_update(planned.task), plan)
-        elif plan is not planned.plan:
-            planned = build_step(planned.task, plan)
-        return *make_gradient_reporting_step(planned.step, reported), specs
+        task = planner.loss.task if has_update else _without_update(planner.loss.task)
+        config = dataclasses.replace(make_config(task, plan), reported_gradients=reported)
+        step = TrainStep(config, planner.layout.choose_xla_options(plan.policy))
+        return Init(step), step, dict(self._state.planner.state.traced.chain.wire_specs)
 
     def _run_step(
         self,

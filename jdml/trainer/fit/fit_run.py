@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 import jax
 
 from jdml.step.nans import FLOAT16_ADVICE
-from jdml.train import Checkpointer, NotFiniteError, RunResult
+from jdml.train import Checkpointer, NotFiniteError, RunResult, Step
 from jdml.train.privacy.guarantee import PrivacyGuarantee, inherit_guarantee
 from jdml.train.privacy.ledger import RunFolders
 from jdml.train.privacy.resuming import check_ledger
@@ -24,12 +24,10 @@ from jdml.train.running.live_state import LiveState
 from jdml.train.running.loaders import ResumableLoader
 from jdml.train.running.result import replace_fields
 from jdml.train.saving.reading import newest_record
-from jdml.train.step.compiled import Step
 from jdml.trainer.fit.private_runs import check_sampler
 from jdml.trainer.fit.request import FitRequest
 from jdml.trainer.fit.worker_means import HOOK_MESSAGE, WorkerMeans
-from jdml.trainer.planning.batch_shapes import count_repeats
-from jdml.trainer.planning.planner import StepPlanner
+from jdml.trainer.planner import TaskPlanner
 from jdml.trainer.state import objectives
 from jdml.trainer.state.held import HeldTrainState
 from jdml.trainer.state.lineage import checkpoint_folder
@@ -49,7 +47,7 @@ class FitRun:
       stop_signal: The signal that has stopped the run before its end, or 0.
     """
 
-    def __init__(self, state: TrainerState, planner: StepPlanner, request: FitRequest) -> None:
+    def __init__(self, state: TrainerState, planner: TaskPlanner, request: FitRequest) -> None:
         self._state, self._planner, self._request = state, planner, request
         self._folder, self._num_steps = request.folder, request.length.num_steps
         privacy = planner.task.options.privacy
@@ -60,7 +58,7 @@ class FitRun:
         check_ledger("fit", RunFolders.of_run(self._folder), privacy)
         settings = self._settings = request.settings(state, planner)
         # The loop repeats a batch that the step cannot split evenly.
-        settings["count_repeats"] = lambda size: count_repeats(planner.current, size)
+        settings["count_repeats"] = planner.count_repeats
         self._donates = settings.pop("donate", False)
         settings["saving"] = dataclasses.replace(
             settings["saving"],

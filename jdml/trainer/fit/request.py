@@ -19,7 +19,7 @@ from jdml.train.running.settings import RunKeywords, group_options
 from jdml.train.saving.reading import newest_record
 from jdml.trainer.fit.epochs import RunLength
 from jdml.trainer.fit.evaluations import EvaluationCallback
-from jdml.trainer.planning.planner import StepPlanner
+from jdml.trainer.planner import TaskPlanner
 from jdml.trainer.state.lineage import checkpoint_folder, num_checkpoints_to_keep
 from jdml.trainer.state.trainer_state import TrainerState
 
@@ -62,7 +62,7 @@ class FitRequest:
                 "restore(step=). To start a job from those weights, use load(folder, step=)."
             )
 
-    def settings(self, state: TrainerState, planner: StepPlanner) -> dict[str, Any]:
+    def settings(self, state: TrainerState, planner: TaskPlanner) -> dict[str, Any]:
         """Returns the keyword arguments for ``run_with_settings``.
 
         The user's options override the defaults, and are then grouped into settings objects such as
@@ -121,7 +121,7 @@ class FitRequest:
             validation.check_memory()
         return groups
 
-    def with_counted_axes(self, settings: dict[str, Any], planner: StepPlanner) -> dict[str, Any]:
+    def with_counted_axes(self, settings: dict[str, Any], planner: TaskPlanner) -> dict[str, Any]:
         """Adds the default of ``counted_axes``, which needs the final mesh."""
         if "counted_axes" in self.options:
             return settings
@@ -129,7 +129,7 @@ class FitRequest:
         monitoring = dataclasses.replace(settings["monitoring"], counted_axes=axes)
         return settings | {"monitoring": monitoring}
 
-    def _align_with_rounds(self, groups: dict[str, Any], planner: StepPlanner) -> dict[str, Any]:
+    def _align_with_rounds(self, groups: dict[str, Any], planner: TaskPlanner) -> dict[str, Any]:
         """Delays default evaluations and checkpoints until the workers finish their round.
 
         A *round* is the steps between two exchanges of an algorithm such as local SGD.
@@ -147,7 +147,7 @@ class FitRequest:
             )
         }
 
-    def _saves_by_clock(self, planner: StepPlanner) -> bool:
+    def _saves_by_clock(self, planner: TaskPlanner) -> bool:
         """Checks whether checkpoints are scheduled by time, the default without ``save_every``.
 
         They are scheduled by step if their timing can affect the result: when a run rolls back
@@ -168,12 +168,12 @@ class FitRequest:
         return {"epoch": epoch, **(given(step) if given else {})}
 
 
-def _counted_axes(planner: StepPlanner) -> list[str]:
+def _counted_axes(planner: TaskPlanner) -> list[str]:
     """Returns the mesh axes whose sent bytes are logged in addition to the worker axis.
 
     With workers, these are only the axes that span processes.
     """
-    mesh = planner.current.mesh
+    mesh = planner.mesh
     if planner.task.has_workers:
         return [axis for axis in axes_across_processes(mesh) if axis != WORKERS]
     return [axis for axis, size in mesh.shape.items() if size > 1]

@@ -38,13 +38,13 @@ class WorkerMeans:
         stacked = jax.tree.map(lambda x: x.sharding, step.abstract_state.model_state)
         unstacked = jax.tree.map(lambda x: x.update(spec=PartitionSpec(*x.spec[1:])), stacked)
         self._metrics = jax.jit(
-            functools.partial(_mean_metrics, step.program.get_unweighted_metrics()),
+            functools.partial(_mean_metrics, step.function.get_unweighted_metrics()),
             out_shardings=NamedSharding(step.mesh, PartitionSpec()),
         )
         self._mean = jax.jit(
             functools.partial(jax.tree.map, mean_over_dim_0), out_shardings=unstacked
         )
-        repeat = functools.partial(_broadcast_to_workers, step.program.config.num_workers)
+        repeat = functools.partial(_broadcast_to_workers, step.config.num_workers)
         self._repeat = jax.jit(repeat, out_shardings=stacked)
 
     def metrics(self, metrics: Mapping[str, Any]) -> Metrics:

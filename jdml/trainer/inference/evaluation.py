@@ -21,8 +21,7 @@ from jdml.sharding.paths import leaves_with_paths
 from jdml.tracing.walk import walk_equations
 from jdml.train.evaluate import Evaluator
 from jdml.trainer.inference import finite_batches
-from jdml.trainer.inference.context import ForwardContext
-from jdml.trainer.inference.forward import ForwardProgram
+from jdml.trainer.inference.context import ForwardContext, ForwardProgram
 from jdml.trainer.inference.inputs import as_batches
 from jdml.trainer.inference.streams import RandomStreams, call_with_streams
 from jdml.trainer.task.loss_call import LossExtras

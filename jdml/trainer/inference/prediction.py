@@ -19,8 +19,7 @@ from jdml.runtime.warning_categories import PerformanceWarning
 from jdml.sharding.batches.samples import num_elements, resolve_sample_dims
 from jdml.train.evaluate import run_predictions
 from jdml.trainer.inference import finite_batches
-from jdml.trainer.inference.context import ForwardContext
-from jdml.trainer.inference.forward import ForwardProgram
+from jdml.trainer.inference.context import ForwardContext, ForwardProgram
 from jdml.trainer.inference.inputs import as_batches, infer_sample_dims
 from jdml.trainer.inference.streams import RandomStreams, call_with_streams
 from jdml.trainer.task.loss_call import allow_missing_rules

@@ -10,14 +10,14 @@ from jdml._typing import PyTree
 from jdml.trainer.inference.context import ForwardContext
 from jdml.trainer.inference.evaluation import Evaluation
 from jdml.trainer.inference.prediction import Prediction
-from jdml.trainer.planning.planner import StepPlanner
+from jdml.trainer.planner import TaskPlanner
 
 
 class InferencePrograms:
     """The callables ``evaluate`` and ``predict``. The arguments are those of ``ForwardContext``."""
 
     def __init__(
-        self, planner: StepPlanner, read: Callable[[Any], PyTree], log: Callable[[str], None]
+        self, planner: TaskPlanner, read: Callable[[Any], PyTree], log: Callable[[str], None]
     ) -> None:
         context = ForwardContext(planner, read, log)
         self.evaluate = Evaluation(context)

@@ -6,7 +6,7 @@ state, including the optimizer state (``HeldTrainState``). ``TrainerState`` swit
 Both can be offloaded to the host while a replacement is built, and return to the devices on their
 next use. The devices therefore never hold two states, and a failed replacement loses nothing.
 
-Each refers to a ``StepPlanner``, which has the mesh and the training step (``planner.current``),
+Each refers to a ``TaskPlanner``, which has the mesh and the training step,
 and the user's loss, optimizer and options (``planner.task``). *Workers* are the positions on the
 ``data`` axis, if the optimizer communicates over it; each may have its own weights.
 """
@@ -34,9 +34,9 @@ from jdml.train.running.history import StepHistory
 from jdml.train.running.live_state import LiveState
 from jdml.train.running.positions import advance_position
 from jdml.train.saving.record import Json
-from jdml.train.step.compiled import TrainStep
+from jdml.train.step.train_step import TrainStep
 from jdml.trainer.fit.worker_means import WorkerMeans
-from jdml.trainer.planning.planner import StepPlanner
+from jdml.trainer.planner import TaskPlanner
 from jdml.trainer.state.lineage import CheckpointLineage
 from jdml.trainer.state.objectives import describe_objective
 from jdml.trainer.state.overflow import SkippedStepMonitor
@@ -68,7 +68,7 @@ class HeldWeights:
     def __init__(
         self,
         weights: InitialWeights | Weights,
-        planner: StepPlanner,
+        planner: TaskPlanner,
         loaded_frozen: Digests | None = None,
         guarantee: PrivacyGuarantee | None = None,
         step_number: int = 0,
@@ -102,16 +102,16 @@ class HeldWeights:
         if self._placed is None:
             assert self._initial is not None
             self.planner.keep_mesh()  # With weights on it, the mesh can no longer be replaced.
-            built = self.planner.current
+            planner = self.planner
             # Checkpoints omit frozen weights, so these must be recreated bit for bit. Other
             # compiler options could change them.
             options = (
-                fast_compile_options(built.mesh) if built.task.options.frozen is None else None
+                fast_compile_options(planner.mesh) if planner.task.options.frozen is None else None
             )
             with collecting_rarely():
-                specs = built.weight_specs
-                place = functools.partial(self._initial.place, built.mesh, specs, options)
-                params, state = call_with_fallback("Trainer", built.mesh, place)
+                specs = planner.weight_specs
+                place = functools.partial(self._initial.place, planner.mesh, specs, options)
+                params, state = call_with_fallback("Trainer", planner.mesh, place)
             self._placed = params, self.planner.task.model_loss.initial_state(params, state)
             # Release a model that was passed as JAX arrays, or its unsharded copy would stay on one
             # device.
@@ -125,8 +125,7 @@ class HeldWeights:
         """Returns some leaves of the model's ``(params, state)``, without creating the others."""
         if self._initial is None:
             return _select_leaves(self, indices)
-        built = self.planner.current
-        return self._initial.place_leaves(built.mesh, built.weight_specs, indices)
+        return self._initial.place_leaves(self.planner.mesh, self.planner.weight_specs, indices)
 
     def digests(self) -> Json:
         """Returns digests that identify the initial weights without creating them, if available."""
@@ -160,7 +159,7 @@ class HeldTrainState:
         self,
         live: LiveState,
         lineage: CheckpointLineage,
-        planner: StepPlanner,
+        planner: TaskPlanner,
         loaded_frozen: Digests,
         guarantee: PrivacyGuarantee,
     ) -> None:
@@ -325,7 +324,7 @@ def _select_leaves(held: HeldWeights | HeldTrainState, indices: Sequence[int]) -
 
 
 def select_leaves(
-    planner: StepPlanner, weights: Weights, indices: Sequence[int]
+    planner: TaskPlanner, weights: Weights, indices: Sequence[int]
 ) -> list[jax.Array]:
     """Returns the leaves of the model's ``(params, state)`` at these indices."""
     params, model_state = weights

@@ -29,7 +29,7 @@ class SkippedStepMonitor:
 
     def __init__(self, step: TrainStep) -> None:
         self._skips = SkipCounter("step", step)
-        self._may_skip = step.program.config.skip_not_finite or step.program.layout.scales_loss
+        self._may_skip = step.config.skip_not_finite or step.layout.scales_loss
         self._unread: Row = {}
 
     def add(self, number: int, metrics: Metrics) -> None:

@@ -1,7 +1,7 @@
 """Lets a resumed run keep its number of workers, even if a new run would get another.
 
 *Workers* are the positions on the ``data`` axis, if the optimizer communicates over it, as local
-SGD does. Their number affects the result. A ``StepPlanner`` plans the training step for one mesh,
+SGD does. Their number affects the result. A ``TaskPlanner`` plans the training step for one mesh,
 so such a run needs its own. ``TrainerState`` asks for it before ``fit`` or ``restore``.
 """
 
@@ -16,15 +16,15 @@ from jax.sharding import Mesh
 from jdml._typing import PyTree
 from jdml.compiler.planning import kept_workers
 from jdml.compiler.planning.memory_errors import StepTooLargeError
-from jdml.compiler.planning.sharding_plan import choose_sharding
 from jdml.compiler.reports.messages import describe_mesh
 from jdml.compiler.step_plan import Decision
 from jdml.sharding.mesh import WORKERS
+from jdml.step.losses import plan_loss
 from jdml.train.saving.reading import newest_record
 from jdml.train.saving.record import Json
 from jdml.train.saving.saved_mesh import read_saved_mesh
 from jdml.trainer.plan_messages import describe_layout
-from jdml.trainer.planning.planner import StepPlanner
+from jdml.trainer.planner import TaskPlanner
 from jdml.trainer.state.lineage import checkpoint_folder
 from jdml.trainer.state.resumable import check_resumable
 
@@ -36,15 +36,15 @@ class WorkerPlanners:
       new: The planner for new runs.
     """
 
-    def __init__(self, new: StepPlanner, log: Callable[[str], None]) -> None:
+    def __init__(self, new: TaskPlanner, log: Callable[[str], None]) -> None:
         self.new = new
         self._log = log
         # A number of workers that cannot be kept maps to `new`.
-        self._by_num_workers: dict[int, StepPlanner] = {}
+        self._by_num_workers: dict[int, TaskPlanner] = {}
 
     def for_folder(
         self, folder: Path, step: int | None, arrays: Callable[[], PyTree]
-    ) -> StepPlanner:
+    ) -> TaskPlanner:
         """Returns the planner for the run in a folder, or for a new run there.
 
         Args:
@@ -64,12 +64,12 @@ class WorkerPlanners:
 
     def _choose(
         self, folder: Path, step: int | None, saved_plan: Json, arrays: Callable[[], PyTree]
-    ) -> StepPlanner:
+    ) -> TaskPlanner:
         task = self.new.task
         if not (task.has_workers and kept_workers.plans_workers(task.options)):
             return self.new
         sizes, num_workers = read_saved_mesh(checkpoint_folder(folder), step)
-        plan = self.new.current.plan
+        plan = self.new.plan
         has_same_workers = num_workers == plan.mesh.value.shape[WORKERS]
         # Newly sharding image rows would change the shards in which gradients are compressed.
         suits_run = has_same_workers and not kept_workers.adds_seq_axis(plan, sizes)
@@ -84,7 +84,7 @@ class WorkerPlanners:
 
     def _plan(
         self, saved_plan: Json, sizes: dict[str, int], num_workers: int, arrays: PyTree
-    ) -> StepPlanner:
+    ) -> TaskPlanner:
         """Returns a planner for the saved mesh, or else for another with this many workers.
 
         If neither works, for lack of devices or memory, it logs why and returns ``self.new``.
@@ -101,7 +101,7 @@ class WorkerPlanners:
             try:
                 if (mesh := find_mesh()) is None:
                     continue
-                planner = StepPlanner(task, arrays, self._log, mesh)
+                planner = TaskPlanner(task, arrays, self._log, mesh)
             except ValueError as error:
                 obstacle = error
                 continue
@@ -116,17 +116,17 @@ class WorkerPlanners:
         assert obstacle is not None
         self._log(kept_workers.describe_not_kept(num_workers, obstacle))
         if isinstance(obstacle, StepTooLargeError):  # Another mesh may have been announced.
-            self._log(describe_mesh(self.new.current.plan.mesh))
+            self._log(describe_mesh(self.new.plan.mesh))
         return self.new
 
     def _search_mesh(self, num_workers: int, arrays: PyTree) -> Decision[Mesh]:
         task = self.new.task_without_mesh
         options = dataclasses.replace(task.options, kept_workers=num_workers)
-        _, plan, _, _ = choose_sharding(task.replace(options=options), arrays)
-        return dataclasses.replace(plan.mesh, reason=kept_workers.describe_kept(num_workers))
+        loss, _ = plan_loss(task.replace(options=options), arrays, None)
+        return dataclasses.replace(loss.plan.mesh, reason=kept_workers.describe_kept(num_workers))
 
-    def _log_changes(self, planner: StepPlanner) -> None:
-        logged = describe_layout(self.new.current)
-        for line in describe_layout(planner.current):
+    def _log_changes(self, planner: TaskPlanner) -> None:
+        logged = describe_layout(self.new.example.program)
+        for line in describe_layout(planner.example.program):
             if line not in logged:
                 self._log(line)

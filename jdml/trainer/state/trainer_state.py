@@ -22,7 +22,8 @@ from jdml._typing import PyTree
 from jdml.compiler.gradient_passes.differentiation import Metrics
 from jdml.runtime.garbage import collecting_rarely
 from jdml.runtime.messages import all_gather, run_on_rank0
-from jdml.train import Checkpointer
+from jdml.step.planner import StepPlanner
+from jdml.train import Checkpointer, Step
 from jdml.train.monitor.progress import log_if_slow
 from jdml.train.privacy.access import restrict_to_owner
 from jdml.train.privacy.counters import mark_counter
@@ -34,10 +35,10 @@ from jdml.train.running.history import StepHistory
 from jdml.train.running.live_state import LiveState
 from jdml.train.saving.reading import newest_record
 from jdml.train.saving.residuals import ResidualPolicy
-from jdml.train.step.compiled import Init, Step
-from jdml.trainer.compilation.step import BuiltStep
+from jdml.train.step.function import UpdateFunction
+from jdml.train.step.train_step import Init
 from jdml.trainer.inference.programs import InferencePrograms
-from jdml.trainer.planning.planner import StepPlanner
+from jdml.trainer.planner import TaskPlanner
 from jdml.trainer.state import lineage, rewinding, transitions
 from jdml.trainer.state.held import HeldTrainState, HeldWeights, map_unfrozen
 from jdml.trainer.state.lineage import CheckpointLineage, checkpoint_folder
@@ -103,10 +104,10 @@ class TrainerState:
 
     @_held.setter
     def _held(self, new: HeldWeights | HeldTrainState) -> None:
-        old_mesh = self._current.planner.current.mesh
+        old_mesh = self._current.planner.mesh
         self._current = new
-        if new.planner.current.mesh != old_mesh:
-            self.on_new_mesh(new.planner.current.mesh)
+        if new.planner.mesh != old_mesh:
+            self.on_new_mesh(new.planner.mesh)
 
     # Reading the state
 
@@ -116,7 +117,7 @@ class TrainerState:
         return self._held
 
     @property
-    def planner(self) -> StepPlanner:
+    def planner(self) -> TaskPlanner:
         """The planner of the current state."""
         return self._held.planner
 
@@ -125,13 +126,13 @@ class TrainerState:
         """The task of the current state."""
         return self.planner.task
 
-    def inference(self, planner: StepPlanner | None = None) -> InferencePrograms:
+    def inference(self, planner: TaskPlanner | None = None) -> InferencePrograms:
         """Returns the evaluation and prediction programs of a planner, by default the current."""
         planner = planner or self.planner
         self.settle_mesh(planner)
         return self._inferences(planner)
 
-    def weights(self, planner: StepPlanner | None = None) -> Weights:
+    def weights(self, planner: TaskPlanner | None = None) -> Weights:
         """Returns the weights, converted for ``planner`` if given; a step may donate them."""
         self.num_reads += 1
         weights = self._weights_override or self._held.weights()
@@ -163,7 +164,7 @@ class TrainerState:
                 "do not apply schedule_free_eval_params to it"
             )
 
-    def copy_weights(self, planner: StepPlanner | None = None) -> Weights:
+    def copy_weights(self, planner: TaskPlanner | None = None) -> Weights:
         """Returns the current weights, with copies of the arrays that a step would donate."""
         return map_unfrozen(jnp.copy, self.weights(planner), (planner or self.planner).task)
 
@@ -209,7 +210,7 @@ class TrainerState:
 
     # Planning and compiling the step
 
-    def planner_for(self, folder: Path, step: int | None = None) -> StepPlanner:
+    def planner_for(self, folder: Path, step: int | None = None) -> TaskPlanner:
         """Returns the planner with which the run in a folder starts, or continues from a step."""
         with self._count_compile_time():
             return self._planners.for_folder(folder, step, self._shard_arrays)
@@ -226,28 +227,28 @@ class TrainerState:
         if any(all_gather(loss.has_changed(), "comparing the loss with its trace")):
             self.log("loss_fn reads a value that has changed, so it is traced and compiled again")
             planner.keep_mesh()
-            mesh = planner.current.plan.mesh
-            new = StepPlanner(retrace(planner.task), self._held.arrays, self.log, mesh)
+            mesh = planner.plan.mesh
+            new = TaskPlanner(retrace(planner.task), self._held.arrays, self.log, mesh)
             self._planners = WorkerPlanners(new, self.log)
             self._inferences.cache_clear()
 
-    def settle_mesh(self, planner: StepPlanner | None = None) -> None:
+    def settle_mesh(self, planner: TaskPlanner | None = None) -> None:
         """Makes the mesh final, before something other than the training step depends on it."""
         with self._count_compile_time():
             (planner or self.planner).settle_mesh(self._held.arrays)
 
     @property
-    def planned_step(self) -> BuiltStep:
+    def planned_step(self) -> StepPlanner[UpdateFunction]:
         """The step for the example batch. The first access finalizes its plan."""
         with self._count_compile_time():
             return self.planner.finalize(self._held.arrays)
 
-    def plan_for_training(self, planner: StepPlanner) -> BuiltStep:
+    def plan_for_training(self, planner: TaskPlanner) -> StepPlanner[UpdateFunction]:
         """Finalizes a planner's step, and checks that all processes agree on it."""
         arrays = self._shard_arrays()
         with self._count_compile_time(), log_if_slow(self.log, "compiling the step"):
             planned = planner.finalize(arrays)
-        planner.check_hosts()
+        planned.check_hosts()
         return planned
 
     def _shard_arrays(self) -> PyTree:
@@ -259,23 +260,20 @@ class TrainerState:
             self._held.shard_user_arrays()
         return self._held.arrays
 
-    def step_fns(self, planner: StepPlanner, reuse_current: bool = False) -> Step:
+    def step_fns(self, planner: TaskPlanner, reuse_current: bool = False) -> Step:
         """Returns ``(init_state, step)`` for a planner.
 
         A step object holds the frozen weights, so a new state gets a fork of the step. With
         ``reuse_current``, the current state's step is returned if it has this planner.
         """
-        planned, held = self.plan_for_training(planner), self._held
+        self.plan_for_training(planner)
+        held = self._held
         if isinstance(held, HeldTrainState) and held.planner is planner:
-            return (
-                Step(Init(held.step.program, held.step), held.step)
-                if reuse_current
-                else held.step.fork()
-            )
-        return planned.step.fork(planner.jitted_for, planner.fall_back)
+            return Step(Init(held.step), held.step) if reuse_current else held.step.fork()
+        return planner.step.fork()
 
     @contextlib.contextmanager
-    def _compile_in_background(self, planner: StepPlanner, is_needed: bool) -> Iterator[None]:
+    def _compile_in_background(self, planner: TaskPlanner, is_needed: bool) -> Iterator[None]:
         """Compiles the step in a second thread while the block creates or restores the state.
 
         Planning compiles the step too, unless ``memory=math.inf``. Here it is compiled only if
@@ -294,7 +292,7 @@ class TrainerState:
         with ThreadPoolExecutor(1) as thread:
             # Lower in this thread, because JAX's contexts are thread-local.
             with self._count_compile_time(), log_if_slow(self.log, "tracing the step"):
-                compiled = thread.submit(planned.lower().compile)
+                compiled = thread.submit(planned.program.lower().compile)
             yield
             with self._count_compile_time(), log_if_slow(self.log, "compiling the step"):
                 compiled.result()
@@ -412,7 +410,7 @@ class TrainerState:
 
     def begin_run(
         self,
-        planner: StepPlanner,
+        planner: TaskPlanner,
         step_fns: Step,
         checkpointer: Checkpointer,
         key: jax.Array | int,
@@ -463,7 +461,7 @@ class TrainerState:
                 self._held, notes = read_checkpoint(residual)
         elif checkpointer.latest_step() is None:
             # Case 2: start a new run from the current weights.
-            checkpointer.check_room(planner.current.abstract)
+            checkpointer.check_room(planner.state.abstract)
             with self._compile_in_background(planner, first_batch_matches):
                 new = self._new_run(planner, step_fns, checkpointer, key)
             held.offload()
@@ -491,7 +489,7 @@ class TrainerState:
         return live, notes
 
     def _new_run(
-        self, planner: StepPlanner, step_fns: Step, checkpointer: Checkpointer, key: jax.Array | int
+        self, planner: TaskPlanner, step_fns: Step, checkpointer: Checkpointer, key: jax.Array | int
     ) -> HeldTrainState:
         """Returns a state at step 0, and registers its initial weights with the checkpointer."""
         if number := self._held.step_number:

@@ -22,7 +22,7 @@ from jdml.runtime.messages import all_gather
 from jdml.sharding.multihost.arrays import put_local_shards
 from jdml.sharding.paths import leaves_with_paths, path_str
 from jdml.sharding.trees.optimizer import specs_like
-from jdml.train import Checkpointer, TrainState
+from jdml.train import Checkpointer, Step, TrainState
 from jdml.train.privacy.guarantee import PrivacyGuarantee, inherit_guarantee
 from jdml.train.running import recovery
 from jdml.train.running.live_state import LiveState
@@ -32,8 +32,7 @@ from jdml.train.saving.leaves import by_path
 from jdml.train.saving.reading import newest_record
 from jdml.train.saving.record import Json
 from jdml.train.saving.residuals import ResidualPolicy
-from jdml.train.step.compiled import Step
-from jdml.trainer.planning.planner import StepPlanner
+from jdml.trainer.planner import TaskPlanner
 from jdml.trainer.state import rewinding
 from jdml.trainer.state.held import HeldTrainState, HeldWeights, select_leaves
 from jdml.trainer.state.lineage import CheckpointLineage
@@ -45,7 +44,7 @@ from jdml.weights.loading.loader import LoadOptions, WeightLoader
 HeldState = HeldWeights | HeldTrainState
 
 
-def convert_weights(planner: StepPlanner, held: HeldState, weights: Weights) -> Weights:
+def convert_weights(planner: TaskPlanner, held: HeldState, weights: Weights) -> Weights:
     """Converts weights of ``held`` to the mesh and the ``model_state`` of another planner."""
     if planner is held.planner:
         return weights
@@ -59,15 +58,14 @@ def convert_weights(planner: StepPlanner, held: HeldState, weights: Weights) -> 
     return params, planner.task.model_loss.initial_state(params, state)
 
 
-def _move_to_mesh(planner: StepPlanner, held: HeldState, weights: Weights) -> Weights:
+def _move_to_mesh(planner: TaskPlanner, held: HeldState, weights: Weights) -> Weights:
     """Reshards weights of ``held``, if the planner has another number of workers."""
-    built = planner.current
-    if built.mesh == held.planner.current.mesh:
+    if planner.mesh == held.planner.mesh:
         return weights
     params, model_state = weights
-    param_specs = built.plan.specs.value
+    param_specs = planner.plan.specs.value
     specs = param_specs, specs_like(model_state, params, param_specs)
-    shardings = [NamedSharding(built.mesh, spec) for spec in jax.tree.leaves(specs)]
+    shardings = [NamedSharding(planner.mesh, spec) for spec in jax.tree.leaves(specs)]
     leaves, structure = jax.tree.flatten(weights)
     return jax.tree.unflatten(structure, jax.device_put(leaves, shardings))
 
@@ -75,7 +73,7 @@ def _move_to_mesh(planner: StepPlanner, held: HeldState, weights: Weights) -> We
 @collecting_rarely()
 def from_weights(
     held: HeldState,
-    planner: StepPlanner,
+    planner: TaskPlanner,
     step_fns: Step,
     weights: Weights,
     key: Any,
@@ -129,7 +127,7 @@ def _set_step_counters(state: TrainState, number: int) -> TrainState:
 @collecting_rarely()
 def from_checkpoint(
     held: HeldState,
-    planner: StepPlanner,
+    planner: TaskPlanner,
     step_fns: Step,
     checkpointer: Checkpointer,
     key: Any,
@@ -152,7 +150,7 @@ def from_checkpoint(
       The state, and messages on how the script differs from the saved run.
     """
     init_state, step = step_fns
-    abstract = planner.current.abstract
+    abstract = planner.state.abstract
     # Maps the path of each frozen weight that was loaded to its digest (checksum).
     loaded_digests = held.loaded_frozen
     params = model_state = None
@@ -231,18 +229,18 @@ def _with_leaves(state: TrainState, arrays: dict[str, jax.Array]) -> TrainState:
 
 
 def from_source(
-    held: HeldState, planner: StepPlanner, options: LoadOptions
+    held: HeldState, planner: TaskPlanner, options: LoadOptions
 ) -> tuple[HeldWeights, list[str]]:
     """Loads weights for ``Trainer.load``; returns them at step 0, with messages to log."""
-    task, built = planner.task, planner.current
+    task = planner.task
     loss = task.model_loss
     shapes = task.params, jax.eval_shape(loss.unwrap_state, task.model_state)
-    loader = WeightLoader(options, loss.structure, shapes, built.mesh, built.weight_specs)
+    loader = WeightLoader(options, loss.structure, shapes, planner.mesh, planner.weight_specs)
     check_stage_boundaries(task, loader.source.stage_layers, loader.source.description)
 
     def take_current_leaves(indices: list[int]) -> list[jax.Array]:
         """Returns the current leaves that the source does not replace, and offloads the rest."""
-        if not indices or built.mesh == held.planner.current.mesh:
+        if not indices or planner.mesh == held.planner.mesh:
             leaves = held.leaves(indices)
         else:  # The state belongs to a resumed run with another number of workers.
             leaves = select_leaves(planner, convert_weights(planner, held, held.weights()), indices)

@@ -72,7 +72,6 @@ class Task(LossTask):
       has_auto_local_steps: Whether ``local_steps="auto"`` has turned even that off.
       sync_reason: Why ``local_steps="auto"`` has not, if the workers have rounds.
       has_annotated_specs: Whether annotations have changed any of the inferred specs.
-      annotations_need_too_much_memory: Whether the step has turned out not to fit with them.
       has_static_fields: Whether jdml has found arrays in the batch that all examples share, and
         has given them None in ``sample_dims``.
     """
@@ -94,7 +93,6 @@ class Task(LossTask):
     has_auto_local_steps: bool = False
     sync_reason: SyncReason | None = None
     has_annotated_specs: bool = False
-    annotations_need_too_much_memory: bool = False
     has_static_fields: bool = False
 
     @property

@@ -204,7 +204,7 @@ def test_weights_may_be_kept_and_shared(mesh, donate):
 
 @expects_idle_axis
 def test_state_is_donated_with_a_warning_if_it_does_not_fit_twice(mesh, monkeypatch, caplog):
-    monkeypatch.setattr("jdml.custom_step.jit_step.plans.read_step_memory", lambda device: 100)
+    monkeypatch.setattr("jdml.custom_step.jit_step.step.read_step_memory", lambda device: 100)
     model, average = linear(mesh), linear(mesh)
     old = model.kernel.get_value()
     jit_step(halve_and_average, mesh, RULES)(model, model, average)

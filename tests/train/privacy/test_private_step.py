@@ -175,7 +175,7 @@ def test_the_secret_is_in_no_program_or_state_and_gradients_are_summed_once():
     assert one(sample).tobytes() != other(sample).tobytes()
     assert one.state.key == other.state.key == jax.random.key(0)
     with pytest.raises(TypeError):
-        pickle.dumps(one.step._program._secret_keys)
+        pickle.dumps(one.step._secret_keys)
     with pytest.raises(ValueError, match="inside jit"):
         jax.jit(one.step)(one.first, sample)
     sent = bytes_per_axis(collectives(lowered[0].compile(), one.step.mesh))["data",]

@@ -4,9 +4,9 @@ import numpy as np
 import optax
 import pytest
 
+from jdml.custom_step.arguments import FlatStep
 from jdml.sharding import make_mesh
 from jdml.train import make_step
-from jdml.train.running.flat_state import FlatStep
 from jdml.train.running.live_state import LiveState
 
 BATCH = np.ones(8, np.float32)

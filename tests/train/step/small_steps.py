@@ -27,4 +27,4 @@ def lowered_step(loss_fn, tx=SYNCHRONOUS, mesh=None, params=PARAMS, batch=BATCH,
 
 def shares_loss(*arguments, **options):
     """Whether the workers of :func:`lowered_step` compute one loss on the global batch."""
-    return bool(lowered_step(*arguments, **options).program.config.partial_axes)
+    return bool(lowered_step(*arguments, **options).config.partial_axes)

@@ -39,7 +39,7 @@ def test_the_forecast_from_inside_a_round_is_exact(name):
     state, metrics = jax.block_until_ready(step(state, batches))
     names = [x for x in metrics if x.startswith("branch.")]
     branches = [(x.removeprefix("branch."), 1) for x in names]
-    forecast, taken = make_forecast(step.program, branches, 2)(state), []
+    forecast, taken = make_forecast(step.function, branches, 2)(state), []
     for _ in range(12):
         state, metrics = jax.block_until_ready(step(state, batches))
         taken.append(any(np.asarray(metrics[x]).any() for x in names))
@@ -55,4 +55,4 @@ def test_rounds_that_depend_on_the_loss_have_no_forecast():
         return rounds.update(updates, state, params, **extra)
 
     _, step = build(optax.chain(SGD, optax.GradientTransformationExtraArgs(rounds.init, update)))
-    assert make_forecast(step.program, [("average_params", 1)], 1) is None
+    assert make_forecast(step.function, [("average_params", 1)], 1) is None

@@ -96,7 +96,7 @@ def test_a_run_that_has_lost_its_privacy_says_so_for_ever(tmp_path, capsys):
 def test_which_skipped_steps_end_a_run_however_often_it_resumes(steps, skips_not_finite, fails_at):
     """In ``steps``, g has gradients that overflow, and L a loss that does."""
     config = types.SimpleNamespace(skip_not_finite=skips_not_finite)
-    step = types.SimpleNamespace(program=types.SimpleNamespace(config=config))
+    step = types.SimpleNamespace(config=config)
     log = [
         {"step": number, "loss": math.inf if x == "L" else 1.0, "branch.finite": int(x == ".")}
         for number, x in enumerate(steps, 1)

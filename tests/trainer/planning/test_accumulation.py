@@ -10,10 +10,10 @@ import pytest
 
 import jdml
 from jdml.aggregate import mean_gradients
+from jdml.compiler.analysis.totals import roles
 from jdml.compiler.costs.traced.activations import ActivationMemory
 from jdml.compiler.gradient_passes.accumulation.split import CutReport
 from jdml.sharding.programs.memory import peak_bytes
-from jdml.trainer.planning import roles
 from tests.support.plans import identify, plan_of, step_of
 from tests.support.sharded import assert_trainer_split
 from tests.trainer.large_batch import (
@@ -86,7 +86,7 @@ def test_a_batch_that_is_larger_than_the_example_gets_micro_batches_or_a_warning
     trainer = jdml.Trainer(WEIGHTS, masked_mean, SGD, X[:2], mesh={}, memory=MEMORY, remat="none")
     trainer.step(X)
     assert_close(trainer.model, plain_loop(masked_mean, [X]))
-    assert peak_bytes(step_of(trainer, X).lower().compile()) <= MEMORY
+    assert peak_bytes(step_of(trainer, X).program.lower().compile()) <= MEMORY
     with pytest.warns(UserWarning, match=r"another shape \(float32\[1, \d+, 4\]\) needs [\d.]+ MB"):
         trainer.step(X.reshape(1, -1, 4))
 
@@ -113,7 +113,7 @@ def test_a_bucket_for_which_the_micro_batches_are_not_exact_gets_none():
     for x in long, short:
         np.testing.assert_allclose(trainer.step(x)["loss"], normalized_head(SQUARES, x), rtol=1e-4)
     assert plan_of(trainer).has_chosen_micro_batches
-    assert step_of(trainer, short).plan.accumulate.value == 1
+    assert step_of(trainer, short).loss.plan.accumulate.value == 1
 
 
 @pytest.mark.slow
@@ -156,7 +156,7 @@ def test_the_short_end_of_an_epoch_is_neither_filled_up_nor_refused(tmp_path):
     trainer = make(masked_mean, mesh={"data": 2})
     trainer.fit(batches, tmp_path, epochs=1, plot=False)
     assert_close(trainer.model, plain_loop(masked_mean, batches))
-    assert peak_bytes(step_of(trainer, batches[1]).lower().compile()) <= MEMORY
+    assert peak_bytes(step_of(trainer, batches[1]).program.lower().compile()) <= MEMORY
     verified = trainer.verify(batches[1])
     assert verified
     assert "of 127 examples" in " ".join(verified.not_compared)
@@ -176,14 +176,14 @@ def test_a_pipeline_takes_batches_with_fewer_rows_than_stages(tmp_path):
     jax.tree.map(lambda x, y: np.testing.assert_allclose(x, y, atol=1e-5), trainer.model, expected)
 
 
-def test_given_micro_batches_that_the_loss_cannot_take_are_named():
+def test_given_micro_batches_that_would_change_the_loss_are_refused():
     def loss_fn(weights, x):
         for w in weights:
             x = jax.nn.standardize(jnp.tanh(x @ w), 0)
         return jnp.mean(x * jnp.arange(64.0)[:, None, None])
 
     trainer = jdml.Trainer(SQUARES, loss_fn, SGD, rows_of(1), mesh={}, accumulate=4)
-    with pytest.raises(ValueError, match=r"4 micro-batches .*accumulation.py:\d+.* so few samples"):
+    with pytest.raises(ValueError, match=r"accumulate=4 would change .*accumulation.py:\d+"):
         trainer.lower()
 
 

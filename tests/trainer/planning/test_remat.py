@@ -16,7 +16,6 @@ from jdml.compiler.planning.loop.baseline import Baseline
 from jdml.compiler.step_plan import MemoryPolicy
 from jdml.plan import Memory
 from jdml.sharding.programs.memory import peak_bytes
-from jdml.trainer.planning.roles import declare_roles
 
 LAYERS, WIDTH, ROWS = 8, 16, 2048
 BATCH = np.random.default_rng(0).standard_normal((ROWS, WIDTH), np.float32)
@@ -40,7 +39,7 @@ def make(mesh=(("data", 2),), **options):
 
 
 def plan_of(trainer):
-    return trainer._state.planned_step.plan
+    return trainer._state.planned_step.loss.plan
 
 
 def recomputed(trainer):
@@ -192,9 +191,9 @@ def test_without_recomputation_the_estimate_has_activations_and_gradients_at_onc
         [shapes] * LAYERS, loss_fn, optax.sgd(0.1), BATCH, mesh={}, memory=1e9, accumulate=1
     )
     # The weights, the activations and the gradients; a layer is 64 bytes short of 1 MB.
-    planner = trainer._state.planner
-    roles = declare_roles(planner.current, planner._costs)
-    exact_bytes = roles.state_bytes, roles.gradient_bytes
-    baseline = Baseline(None, roles.mesh.value, roles.task, roles.plan, roles.costs, exact_bytes)
+    layout = trainer._state.planner.example.layout
+    (loss,) = layout.losses
+    exact_bytes = layout.state_bytes, loss.count_gradient_bytes(trainer.mesh)
+    baseline = Baseline(None, trainer.mesh, loss.task, loss.plan, loss.costs, exact_bytes)
     estimate = baseline.estimate(MemoryPolicy())
     assert estimate.peak_bytes == pytest.approx(8e6 + 20e6 + 8e6, rel=1e-4)

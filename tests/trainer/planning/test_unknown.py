@@ -94,7 +94,9 @@ def test_a_given_remat_is_measured_too(capsys):
     trainer = jdml.Trainer(W, loss_fn, SGD, X, mesh={"data": 1}, memory=1e9, remat="none")
     trainer.explain()
     assert "only the compiler knows the memory of the hungry at" in capsys.readouterr().out
-    assert trainer._state.planned_step.plan.memory.size == peak_bytes(trainer.lower().compile())
+    assert trainer._state.planned_step.loss.plan.memory.size == peak_bytes(
+        trainer.lower().compile()
+    )
 
 
 @pytest.mark.slow

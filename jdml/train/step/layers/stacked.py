@@ -23,12 +23,12 @@ from jax.sharding import NamedSharding
 from jdml._typing import PyTree
 from jdml.compiler.gradient_passes.auto_sharding.weight_sharding import MIN_SIZE
 from jdml.compiler.stages.stacked_weights import StackedWeight
-from jdml.compiler.stages.staged_loss import StagedLoss
+from jdml.compiler.stages.staged_loss import IntraStageShardings, StagedLoss
 from jdml.compiler.step_passes.layer_stacking import LayerSlice, StackInterpreter
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.trees.large_state import find_owner
 from jdml.train.state import TrainState
-from jdml.train.step.program import StepProgram
+from jdml.train.step.config import StepConfig
 
 
 class StackedState(NamedTuple):
@@ -180,16 +180,16 @@ class StateStacker:
         return [layers[i] if i in layers else next(rest) for i in range(len(self._leaves))]
 
 
-def make_stacker(program: StepProgram) -> StateStacker | None:
-    """Returns the converter for a prepared step, or None if no layers can stay stacked."""
-    config = program.config
+def make_stacker(config: StepConfig, abstract: TrainState, specs: PyTree) -> StateStacker | None:
+    """Returns the converter, or None if no layers can stay stacked; ``specs`` has all weights."""
     # Workers run in a shard_map and gradient accumulation in a scan. Both take each layer as a
     # separate operand, so the layers could not stay stacked.
     is_plain = not config.workers and config.accumulate == 1 and config.optimizer_memory == "device"
-    pipeline = program.loss.loss_fn
+    pipeline = config.loss_fn
     if not (is_plain and isinstance(pipeline, StagedLoss)):
         return None
-    stacking = StateStacker(program.layout.abstract, pipeline.stacks)
+    stacks = pipeline.placed(IntraStageShardings(specs, config.batch_axes)).stacks
+    stacking = StateStacker(abstract, stacks)
     return stacking if stacking.persistent_stacks else None
 
 

@@ -180,7 +180,7 @@ def test_a_trainer_that_shows_its_mesh_first_finds_it_in_the_cache():
 def test_the_number_of_workers_is_not_revised():
     with estimating(6):
         trainer = make_trainer(optimizer=optax.chain(mean_gradients("data"), optax.sgd(1.0)))
-        planned = trainer._state.planner.current.mesh
+        planned = trainer._state.planner.mesh
         trainer.step(BATCH)
     assert trainer.mesh == planned
     assert planned.shape["data"] < 4

@@ -1,6 +1,6 @@
-"""The training step of the Trainer and ``make_step``, as functions that JAX traces.
+"""The training step of the Trainer and ``make_step``, as an ordinary function for the builder.
 
-``StepProgram.step`` takes a gradient, runs the Optax chain, and assembles the new state. How the
+``UpdateFunction.step`` takes a gradient, runs the Optax chain, and assembles the new state. How the
 gradient is computed, such as per worker or with privacy, is up to its kind
 (``jdml.step.gradients``).
 
@@ -10,56 +10,191 @@ the chain. The public interface is in ``make.py``.
 """
 
 import dataclasses
+import functools
+from collections.abc import Callable, Iterator
 from typing import Any, cast
 
 import jax
 import jax.numpy as jnp
-from jax.sharding import Mesh
+from jax.extend.core import Jaxpr, JaxprEqn
+from jax.sharding import NamedSharding
 
 from jdml._typing import PyTree
 from jdml.compiler.gradient_passes.differentiation import LossWeights, Metrics
 from jdml.compiler.gradient_passes.frozen import filter_like_trainable, unwrap_lookahead
+from jdml.compiler.passes import StepSettings, run_step_passes
+from jdml.compiler.step_passes.overlap.barriers import OverlapSettings, can_overlap
+from jdml.compiler.step_passes.overlap.scans import can_overlap_scans
+from jdml.compiler.step_passes.whole_matrices.optimizer import (
+    MatrixSettings,
+    find_matrix_operations,
+)
+from jdml.compiler.step_plan import Decision, MemoryPolicy, ShardedPositions
+from jdml.compiler.xla_options import CompilerOptions
 from jdml.sharding.batches.counts import multiply_by_weight, split_count
+from jdml.sharding.batches.samples import make_batch_spec, resolve_sample_dims
+from jdml.sharding.operations.gathered import warn_of_unused_codec
+from jdml.sharding.user_mesh.roles import UserMesh
 from jdml.step.gradients.in_backward import InBackwardGradient, OptimizerLayout
 from jdml.step.gradients.interface import GradientInputs, Gradients, WeightLayout
 from jdml.step.gradients.loss_gradient import LossGradient
 from jdml.step.gradients.per_worker import WorkerGradient
 from jdml.step.gradients.running_totals import add_increments
 from jdml.step.gradients.worker_map import split_step_key, use_worker_rules
-from jdml.step.state.offload import fetch_from_host, send_to_host
-from jdml.step.workers.chain import WorkerChain
+from jdml.step.layout import JitShardings, StepLayout
+from jdml.step.roles import Roles
+from jdml.step.state.offload import constrain_on_device, fetch_from_host, send_to_host
+from jdml.step.unused_axes import warn_of_unused_axes
 from jdml.step.workers.region import strip_weak_type
-from jdml.train.loss_scale import all_finite
+from jdml.tracing.scopes import UPDATE_SCOPE
+from jdml.tracing.walk import get_name_stack, walk_equations
+from jdml.train.loss_scale import all_finite, check_float16
 from jdml.train.privacy.clipping import NOT_FINITE
-from jdml.train.privacy.gradient import PrivateGradient, check_private_config
-from jdml.train.privacy.secret import SecretKeys
+from jdml.train.privacy.gradient import PrivateGradient
 from jdml.train.state import TrainState
 from jdml.train.step import diagnostics, skipping
 from jdml.train.step.config import StepConfig
 from jdml.train.step.consensus import mean_over_dim_0
-from jdml.train.step.layout import StateShardings, find_layout
+from jdml.train.step.layers.stacked import AnyState, StackedState
 from jdml.train.step.param_writes import apply_writes
+from jdml.train.step.state_roles import StateShardings
 from jdml.train.step.step_number import with_step_number
 from jdml.train.step.update import apply_gradients, combine_workers
+from jdml.train.step.validate import check_batches
 
 StepGradient = WorkerGradient | InBackwardGradient | PrivateGradient
 
+_STATE_KINDS = TrainState(
+    step="other state",
+    params="weights",
+    opt_state="optimizer state",
+    model_state="other state",
+    key="other state",
+)
 
-class StepProgram:
-    """The initializer and the step for a ``StepConfig``. Call :meth:`prepare` before tracing."""
 
-    def __init__(self, config: StepConfig) -> None:
-        self._given_config = config
-        self._prepared: tuple[StateShardings, StepGradient] | None = None
-        self._secret_keys = None
-        if config.privacy is not None:
-            check_private_config(config, config.privacy)
-            self._secret_keys = SecretKeys("noise", config.privacy.insecure_seed)
+def lay_out_update(
+    config: StepConfig,
+    state: StateShardings,
+    batch: PyTree,
+    make_function: Callable[[MemoryPolicy, CompilerOptions], UpdateFunction],
+    **others: Any,
+) -> StepLayout[UpdateFunction]:
+    """Declares the roles of the step's arguments; ``others`` are further fields of the layout.
+
+    ``batch`` has the shapes of the global batch, or is None if they are not known yet.
+    """
+    held: AnyState = state.abstract
+    kinds: Any = jax.tree.broadcast(_STATE_KINDS, held)
+    if state.stacking:  # While the step runs, a pipeline's stage holds only its own layers.
+        held = state.stacking.stack(state.abstract)
+        kinds = state.stacking.stack_labels(kinds)
+    extra = get_extra_shapes(config, state, state.frozen_shapes)
+    arguments = held, batch, *extra
+    all_kinds = kinds, "batch", "weights", "other arguments"
+    others.setdefault("mesh", Decision(config.mesh, "user"))
+    return StepLayout(
+        caller=config.caller,
+        name="step",
+        make_function=make_function,
+        arguments=arguments,
+        roles=Roles.declare(all_kinds[: len(arguments)], arguments),
+        shardings=pin_state(held, len(extra)),
+        **others,
+    )
+
+
+def place_shapes(
+    config: StepConfig, batch: PyTree, positions: ShardedPositions | None = None
+) -> PyTree:
+    """Returns the shapes of a global batch, with the shardings that ``TrainStep.place`` gives."""
+    leaves, structure = jax.tree.flatten(batch)
+    dims = resolve_sample_dims("step", batch, config.sample_dims)
+    placed = []
+    for leaf, dim in zip(leaves, dims, strict=True):
+        position_dim = positions.input_dims.get(leaf.shape) if positions else None
+        spec = make_batch_spec(leaf.shape, config.mesh, dim, config.all_batch_axes, position_dim)
+        placed.append(leaf.update(sharding=NamedSharding(config.mesh, spec)))
+    return jax.tree.unflatten(structure, placed)
+
+
+def pin_state(state: AnyState, num_extra: int) -> JitShardings:
+    """Returns the shardings of a step that takes and returns a state like this abstract one."""
+    shardings = jax.tree.map(lambda x: x.sharding, state)
+    return JitShardings((shardings, None, *[None] * num_extra), (shardings, None))
+
+
+def get_extra_shapes(
+    config: StepConfig, state: StateShardings, frozen: tuple[Any, ...]
+) -> tuple[Any, ...]:
+    """Returns the step's arguments after state and batch, with a stand-in for secret keys."""
+    if config.privacy is None:
+        return () if state.frozen_split is None else (frozen,)
+    num_keys = 1 + len(jax.tree.leaves(state.flags.params))  # for the loss, and each leaf
+    return frozen, jax.ShapeDtypeStruct((num_keys, 4), jnp.uint32)
+
+
+class UpdateFunction:
+    """``(state, batch, *extra_args) -> (state, metrics)``, and the initializer of that state.
+
+    Attributes:
+      layout: The shapes and shardings of the state.
+      gradient: The kind of gradient that the step takes.
+    """
+
+    def __init__(
+        self, config: StepConfig, layout: StateShardings, xla_options: CompilerOptions
+    ) -> None:
+        # These steps have loops of their own, which order their collectives.
+        self._has_own_loop = bool(config.is_pipeline or config.privacy or config.in_backward)
+        if can_overlap_scans(xla_options.given) and not self._has_own_loop:
+            config = dataclasses.replace(config, overlaps_scans=True)
+        self.layout = layout
+        self.gradient = _choose_gradient(config, layout)
+        self._xla_options = xla_options
+
+    def __call__(self, state: AnyState, batch: PyTree, *extra_args: Any) -> tuple[Any, Metrics]:
+        """Runs ``config.steps_per_call`` steps, with the passes for a whole step."""
+        config = self.config
+        stacking = self.layout.stacking if isinstance(state, StackedState) else None
+        abstract = stacking.stack(self.layout.abstract) if stacking else self.layout.abstract
+        shardings = jax.tree.map(lambda x: x.sharding, abstract)
+        matrices = None
+        if config.may_stack_layers:
+            specs = jax.tree.map(lambda sharding: sharding.spec, shardings)
+            in_update = functools.partial(find_matrix_operations, scope=UPDATE_SCOPE)
+            matrices = MatrixSettings(config.mesh, specs, in_update)
+        settings = StepSettings(
+            stack_layers=stacking.stacked_step if stacking else None,
+            matrices=matrices,
+            overlaps_scans=config.overlaps_scans,
+            overlap=OverlapSettings(bool(config.workers)) if self._can_overlap else None,
+        )
+        single_step = run_step_passes(functools.partial(self.step), settings)
+        if config.steps_per_call == 1:
+            return single_step(state, batch, *extra_args)
+
+        def scan_body(state: AnyState, batch: PyTree) -> tuple[AnyState, Metrics]:
+            state, metrics = single_step(state, batch, *extra_args)
+            # The same shardings as between calls; otherwise XLA would choose them.
+            return constrain_on_device(state, shardings), metrics
+
+        check_batches(batch, config.steps_per_call)
+        return jax.lax.scan(scan_body, state, batch)
+
+    @property
+    def _can_overlap(self) -> bool:
+        """Whether the step reduces gradients over replicas in a way that XLA can overlap."""
+        config = self.config
+        if self._has_own_loop or self.layout.weights_differ:
+            return False
+        num_replicas = max(config.num_workers, config.mesh.shape.get("data", 1))
+        return can_overlap(num_replicas, config.accumulate, self._xla_options.passed)
 
     def step(
         self, state: TrainState, batch: PyTree, frozen: tuple[Any, ...] = (), secret: Any = None
     ) -> tuple[TrainState, Metrics]:
-        """Runs one training step; :meth:`extra_args` gives the last two arguments."""
+        """Runs one training step."""
         config, layout = self.config, self.layout
         inputs = self._make_inputs(state, batch, frozen)
         if layout.scales_loss:
@@ -150,7 +285,7 @@ class StepProgram:
         """Returns the state before the first step; ``params`` excludes the frozen parameters."""
 
         def on_worker(params: PyTree, model_state: PyTree) -> tuple[PyTree, PyTree, PyTree]:
-            return params, self.chain.init_state(params), model_state
+            return params, self.layout.traced.chain.init_state(params), model_state
 
         # Copy the inputs, or donating the state would delete the caller's arrays.
         params, model_state = jax.tree.map(jnp.copy, (params, model_state))
@@ -193,65 +328,27 @@ class StepProgram:
                 gradients, _ = lockstep.weight_gradients(gradients, counts, are_counts=True)
         return losses, gradients, result.model_state
 
-    # The state's layout, and what depends on it
-
-    def prepare(self, params: PyTree, key: jax.Array, model_state: PyTree) -> bool:
-        """Finds the state's layout for these arrays, and returns whether it has changed."""
-        layout = find_layout(self._given_config, params, key, model_state)
-        if self.is_prepared and self.layout.signature == layout.signature:
-            return False
-        self._prepared = layout, _choose_gradient(self._given_config, layout)
-        return True
-
-    @property
-    def is_prepared(self) -> bool:
-        """Whether the state's layout is known."""
-        return self._prepared is not None
-
-    def _get_prepared(self) -> tuple[StateShardings, StepGradient]:
-        if self._prepared is None:
-            raise ValueError("Call init_state(params), or its abstract(params), first.")
-        return self._prepared
-
-    @property
-    def layout(self) -> StateShardings:
-        """The shapes and shardings of the state."""
-        return self._get_prepared()[0]
-
-    @property
-    def gradient(self) -> StepGradient:
-        """The kind of gradient that the step takes."""
-        return self._get_prepared()[1]
-
-    @property
-    def loss(self) -> LossGradient:
-        """The gradient of one worker, which reports on its last trace."""
-        return self.gradient.loss
-
     @property
     def config(self) -> StepConfig:
         """The configuration. It gets ``partial_axes`` if a trace lets workers share their loss."""
-        return cast(StepConfig, self.gradient.config) if self.is_prepared else self._given_config
+        return cast(StepConfig, self.gradient.config)
+
+    @functools.cached_property
+    def unstacked_shardings(self) -> JitShardings:
+        """The shardings of a call with an ordinary state, if the layout's is stacked."""
+        extra = get_extra_shapes(self.config, self.layout, ())
+        return pin_state(self.layout.abstract, len(extra))
 
     @property
-    def chain(self) -> WorkerChain:
-        """The Optax chain, set up to run on a worker."""
-        return self.layout.traced.chain
+    def loss_gradients(self) -> list[LossGradient]:
+        """The gradient of one worker, which reports on its last trace."""
+        return [self.gradient.loss]
 
-    @property
-    def mesh(self) -> Mesh:
-        """The mesh with Auto axes."""
-        return self.config.mesh
-
-    @property
-    def passes_per_step(self) -> int:
-        """The number of loss evaluations per step, for estimating the expected communication."""
+    def check_traffic(self, compile: Callable[[], jax.stages.Compiled]) -> bool:
+        config = self.config
         # A private gradient is traced with its loop over the micro-batches.
-        return self.config.accumulate if self.config.privacy is None else 1
-
-    def trained(self, params: PyTree) -> PyTree:
-        """Returns the parameters with None in place of the frozen ones."""
-        return self.layout.trained(params) if self.is_prepared else params
+        num_passes = config.accumulate if config.privacy is None else 1
+        return self.gradient.loss.activations.check(compile, config.steps_per_call, num_passes)
 
     def get_unweighted_metrics(self) -> dict[str, PyTree]:
         """Returns the per-worker flags of the metrics that do not come from the loss."""
@@ -262,38 +359,15 @@ class StepProgram:
             flags[NOT_FINITE] = True
         return flags
 
-    # The arguments of a call
-
-    def check_call(self, state: TrainState) -> None:
-        """Raises ``ValueError`` if the step must not be called with this state."""
-        if self._secret_keys is not None and isinstance(state.step, jax.core.Tracer):
-            raise ValueError(
-                "step: a private step cannot be called inside jit or scan, whose program would "
-                "hold the secret and repeat the noise. Call it directly, or use steps_per_call."
-            )
-
-    def extra_args(self, frozen: tuple[Any, ...]) -> tuple[Any, ...]:
-        """Returns the step's arguments after state and batch, given the frozen parameters."""
-        if self._secret_keys is None:
-            return self.extra_shapes(frozen)
-        frozen, secret = self.extra_shapes(frozen)
-        return frozen, self._secret_keys.take(len(secret))
-
-    def extra_shapes(self, frozen: tuple[Any, ...]) -> tuple[Any, ...]:
-        """Returns stand-ins for :meth:`extra_args` that are valid only for tracing."""
-        if self._secret_keys is None:
-            return () if self.layout.frozen_split is None else (frozen,)
-        num_keys = 1 + len(jax.tree.leaves(self.layout.flags.params))  # for the loss, and each leaf
-        return frozen, jax.ShapeDtypeStruct((num_keys, 4), jnp.uint32)
-
 
 def _choose_gradient(config: StepConfig, layout: StateShardings) -> StepGradient:
     """Returns the kind of gradient that the configuration asks for."""
     flags = layout.flags
     is_sharded = config.zero >= 2 or config.privacy is not None
     gradient_specs = unwrap_lookahead(layout.zero_specs if is_sharded else layout.param_specs)
-    specs = unwrap_lookahead(layout.param_specs), layout.frozen_specs, layout.model_state_specs
-    frozen_flags = (False,) * len(layout.frozen_specs)
+    frozen_specs = tuple(x.sharding.spec for x in layout.frozen_shapes)
+    specs = unwrap_lookahead(layout.param_specs), frozen_specs, layout.model_state_specs
+    frozen_flags = (False,) * len(frozen_specs)
     weights = WeightLayout(
         LossWeights(*specs),
         layout.join,
@@ -321,3 +395,29 @@ def _choose_gradient(config: StepConfig, layout: StateShardings) -> StepGradient
 def make_step_keys(state: TrainState, num_workers: int) -> tuple[jax.Array, jax.Array]:
     """Returns an array with a random key for each worker's loss, and a key for the Optax chain."""
     return split_step_key(jax.random.fold_in(state.key, state.step), num_workers)
+
+
+def check_features_are_used(
+    function: UpdateFunction, trace: Callable[[], Jaxpr], arguments: PyTree
+) -> None:
+    """Warns of an unused mesh axis or FSDP codec, and rejects a loss scale without float16."""
+    config = function.config
+
+    def list_loss_equations() -> Iterator[JaxprEqn]:
+        # An exchange of the optimizer over an axis that shards nothing is no use of that axis.
+        return walk_equations(trace(), skip=lambda x: UPDATE_SCOPE in get_name_stack(x))
+
+    if function.layout.scales_loss:
+        check_float16(list_loss_equations())
+    if config.rules is not None and config.rules.fsdp_codec is not None:
+        warn_of_unused_codec(config.caller, config.rules.fsdp_codec, config.mesh, trace())
+    if config.warns_of_unused_axes:
+        state, _, *extra_args = arguments  # The step reshards the batch.
+        warn_of_unused_axes(
+            config.caller,
+            UserMesh(config.mesh, config.mesh),
+            config.all_batch_axes,
+            (state, extra_args),
+            list_loss_equations,
+            None if config.caller == "Trainer" else lambda axis: f"batch_axes={(axis,)}",
+        )

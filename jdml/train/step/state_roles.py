@@ -1,8 +1,8 @@
-"""Determines the shape and the sharding of every leaf of the training state.
+"""Declares the roles of the arrays in a ``TrainState``, and shards each one like its weight.
 
-``StepProgram.prepare`` calls ``find_layout``, which needs only shapes. It separates the frozen
-parameters, applies ZeRO sharding, and traces the Optax chain. Leaves that differ between workers
-(data-parallel replicas) get a leading *worker dim*, which is sharded over the worker axis.
+``jdml.jit`` discovers in a trace which arrays belong to a weight. Here their paths tell, so
+:func:`declare_state` needs only shapes. It separates the frozen parameters, applies ZeRO, and
+traces the Optax chain. Leaves that differ between workers get a leading worker dim.
 """
 
 import dataclasses
@@ -15,6 +15,7 @@ import optax
 from jax.sharding import NamedSharding, PartitionSpec
 
 from jdml._typing import PyTree
+from jdml.aggregate.description import MethodDescription
 from jdml.compiler.gradient_passes.auto_sharding.weight_sharding import FSDP_AXES, MIN_SIZE
 from jdml.compiler.gradient_passes.fp8_scales import get_fp8_scales
 from jdml.compiler.gradient_passes.frozen import FrozenSplit, split_frozen, unwrap_lookahead
@@ -34,6 +35,8 @@ from jdml.train.loss_scale import DynamicLossScaleState, check_outermost
 from jdml.train.state import TrainState
 from jdml.train.step import validate
 from jdml.train.step.config import StepConfig
+from jdml.train.step.layers.stacked import StateStacker, make_stacker
+from jdml.train.step.schedule_free import ScheduleFreeWeights, find_weights
 from jdml.train.step.traced_chain import TracedChain, trace_chain
 
 
@@ -51,7 +54,9 @@ class StateShardings:
       large_state_specs: Those of ``opt_specs`` that mirror no parameter but are sharded, by path.
       model_state_specs: Specs of the model's state.
       frozen_split: Which parameters are frozen; None if none is.
-      frozen_specs: Specs of the frozen parameters.
+      frozen_shapes: The shapes and shardings of the frozen parameters.
+      stacking: Converts the state to a form in which a pipeline's layers stay on their stages; None
+        if there is no such form.
     """
 
     abstract: TrainState
@@ -63,7 +68,8 @@ class StateShardings:
     large_state_specs: dict[str, PartitionSpec]
     model_state_specs: PyTree
     frozen_split: FrozenSplit | None
-    frozen_specs: tuple[PartitionSpec, ...]
+    frozen_shapes: tuple[jax.ShapeDtypeStruct, ...]
+    stacking: StateStacker | None
 
     @property
     def scales_loss(self) -> bool:
@@ -88,7 +94,27 @@ class StateShardings:
     @property
     def signature(self) -> Any:
         """A value that is equal for two layouts if they can share a compiled step."""
-        return jax.tree.flatten(self.abstract), self.frozen_split, self.frozen_specs
+        return jax.tree.flatten(self.abstract), self.frozen_split, self.frozen_shapes
+
+    @property
+    def schedule_free(self) -> ScheduleFreeWeights:
+        """The parameters that a schedule-free optimizer trains, with the paths of its state."""
+        leaves = zip(leaves_with_paths(self.abstract), jax.tree.leaves(self.flags), strict=True)
+        shapes = {path: x.shape[int(flag) :] for (path, x), flag in leaves}
+        has_result = any(method.description.result for method in self.traced.methods)
+        return find_weights(shapes, self.traced.overridden, has_result)
+
+    @property
+    def method_with_rounds(self) -> MethodDescription | None:
+        """The method with the shortest rounds, or None if there are no rounds.
+
+        There are none if all workers share their weights, or if a method exchanges in every step.
+        Methods without a ``MethodDescription`` are ignored.
+        """
+        methods = [method.description for method in self.traced.methods]
+        if not self.weights_differ or any(method.period == 1 for method in methods):
+            return None
+        return min(methods, key=lambda method: method.period or 0, default=None)
 
     def trained(self, params: PyTree) -> PyTree:
         """Returns the parameters with None in place of the frozen ones."""
@@ -99,8 +125,8 @@ class StateShardings:
         return params if self.frozen_split is None else self.frozen_split.join(params, frozen)
 
 
-def find_layout(
-    config: StepConfig, params: PyTree, key: jax.Array, model_state: PyTree
+def declare_state(
+    config: StepConfig, params: PyTree, key: Any, model_state: PyTree
 ) -> StateShardings:
     """Validates the inputs, which may be arrays or shapes, and returns the state's layout."""
     split = None if config.frozen is None else split_frozen(params, config.frozen)
@@ -140,8 +166,15 @@ def find_layout(
         model_state=model_state_specs,
         key=PartitionSpec(),
     )
+    abstract = _make_abstract_state(config, on_worker, state_specs, flags)
+    frozen_shapes = []
+    if split is not None:
+        for param, spec in zip(split.frozen(params), split.frozen(specs), strict=True):
+            sharding = NamedSharding(config.mesh, spec)
+            frozen_shapes.append(jax.ShapeDtypeStruct(param.shape, param.dtype, sharding=sharding))
+    all_specs = param_specs if split is None else split.join(param_specs, split.frozen(specs))
     return StateShardings(
-        abstract=_make_abstract_state(config, on_worker, state_specs, flags),
+        abstract=abstract,
         flags=flags,
         traced=traced,
         param_specs=param_specs,
@@ -150,7 +183,8 @@ def find_layout(
         large_state_specs=large_state_specs,
         model_state_specs=model_state_specs,
         frozen_split=split,
-        frozen_specs=() if split is None else split.frozen(specs),
+        frozen_shapes=tuple(frozen_shapes),
+        stacking=make_stacker(config, abstract, all_specs),
     )
 
 

@@ -1,6 +1,6 @@
 """Applies the model's sharding annotations to the Trainer's plan, as ``jdml.jit`` does.
 
-``choose_layout`` calls this once the plan has a mesh and parameter specs. Annotations, such as
+``lay_out_task`` calls this once the plan has a mesh and parameter specs. Annotations, such as
 ``nnx.with_partitioning``, replace the inferred specs. Unlike ``rules=`` and ``specs=``, they often
 come with someone else's model code, so they must neither cause an error nor change the result.
 The task's *notes* are messages to log, which say what was kept or ignored.
@@ -17,7 +17,9 @@ from jdml._checks import quoted
 from jdml._typing import PyTree
 from jdml.compiler.gradient_passes.auto_sharding.weight_sharding import has_weight_axis
 from jdml.compiler.planning.annotations import (
+    TOO_LARGE,
     ModelAnnotations,
+    describe_ignored_annotations,
     describe_unused_rule_axes,
     is_same_layout,
     list_own_axes,
@@ -60,10 +62,7 @@ def with_annotations(task: Task, plan: StepPlan) -> tuple[Task, StepPlan]:
         if not is_same_layout(spec, inferred_spec, mesh):
             changed_paths.append(path)
     if changed_paths and (obstacle := _find_obstacle(task, mesh, specs)):
-        note = (
-            "the specs are inferred, without the sharding annotations of "
-            f"{quoted(changed_paths, 2)}, because {obstacle}"
-        )
+        note = describe_ignored_annotations(changed_paths, obstacle)
         return task.with_notes(note, *unused_notes), plan
 
     kept_notes = annotations.describe_kept(annotated)
@@ -122,8 +121,8 @@ def _find_obstacle(task: Task, mesh: Mesh, specs: Sequence[P]) -> str:
         for method in task.find_methods(mesh.shape[WORKERS]):
             if method.depends_on_shards:
                 return f"the result of {method.name} depends on the specs; {_ASK_FOR_ANNOTATIONS}"
-    if task.annotations_need_too_much_memory or _exceeds_memory(task, mesh, specs):
-        return "the step does not fit in memory with them; annotate more dims, or change mesh="
+    if not task.options.annotations_fit or _exceeds_memory(task, mesh, specs):
+        return TOO_LARGE
     return ""
 
 

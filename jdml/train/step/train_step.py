@@ -1,8 +1,8 @@
 """``Init`` and ``TrainStep``, the two callables that ``make_step`` returns.
 
 They are the host side of a training step: they place batches, hold the frozen parameters, run
-one-time checks, and fetch metrics. The traced computation is a ``StepProgram``, which
-``JittedStep`` wraps in ``jax.jit``. It always runs on Auto mesh axes, so arrays with Explicit axes
+one-time checks, and fetch metrics. The builder jits their ``UpdateFunction``, and calls it on Auto
+mesh axes. Arrays with Explicit axes
 are converted on the way in and out.
 
 A *worker* is one data-parallel replica. Leaves of the state that differ between workers have a
@@ -12,6 +12,7 @@ leading *worker dim*. A *method* is a distributed training algorithm in the Opta
 import contextlib
 import copy
 import dataclasses
+import functools
 import operator
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, NamedTuple
@@ -19,15 +20,16 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.sharding import Mesh, NamedSharding
+from jax.sharding import Mesh
 
 from jdml._internals.tracing import is_outside_of_traces
 from jdml._typing import PyTree
 from jdml.aggregate.admm_monitor import WATCHED_METRICS, DivergenceMonitor, make_monitor
+from jdml.aggregate.admm_stability import has_hidden_layer
 from jdml.aggregate.description import PlacedMethod
-from jdml.compiler.fallback import wait_for_first_call
 from jdml.compiler.gradient_passes.accumulation.split import CutReport
 from jdml.compiler.gradient_passes.differentiation import Metrics
+from jdml.compiler.step_plan import MemoryPolicy
 from jdml.compiler.xla_options import CompilerOptions
 from jdml.runtime import order
 from jdml.runtime.garbage import collecting_rarely
@@ -42,36 +44,37 @@ from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.platforms import platform
 from jdml.sharding.user_mesh.explicit import has_explicit_axes, on_auto_axes, restore_axis_types
 from jdml.step.calls.donation import check_not_deleted
+from jdml.step.planner import StepPlanner
+from jdml.step.program import StepProgram
 from jdml.train.privacy.budget import PrivacyBudget
 from jdml.train.privacy.counters import before_step, mark_counter
 from jdml.train.privacy.draws import use_draws
+from jdml.train.privacy.gradient import check_private_config
+from jdml.train.privacy.secret import SecretKeys
 from jdml.train.privacy.settings import Privacy
 from jdml.train.saving.inputs import AbstractStepCounter
 from jdml.train.saving.worker_states import describe_step
 from jdml.train.state import TrainState
+from jdml.train.step.config import StepConfig
 from jdml.train.step.consensus import average_workers, mean_over_dim_0
-from jdml.train.step.jitted import JittedStep
-from jdml.train.step.layers.stacked import (
-    AnyState,
-    StackedState,
-    StateStacker,
-    get_unstacked_part,
+from jdml.train.step.function import (
+    UpdateFunction,
+    check_features_are_used,
+    get_extra_shapes,
+    lay_out_update,
 )
+from jdml.train.step.layers.stacked import AnyState, StackedState, StateStacker, get_unstacked_part
 from jdml.train.step.local_metrics import LocalMetrics
 from jdml.train.step.method_results import get_worker_weights, with_results
-from jdml.train.step.program import StepProgram
-from jdml.train.step.schedule_free import ScheduleFreeWeights, find_weights, with_evaluation_weights
+from jdml.train.step.schedule_free import ScheduleFreeWeights, with_evaluation_weights
+from jdml.train.step.state_roles import StateShardings, declare_state
 from jdml.train.step.validate import check_no_leaked_tracer
-
-FallBack = Callable[[Exception, AnyState, PyTree, Callable[[JittedStep], Any]], Any]
-"""``(error, state, batch, call)`` returns ``call`` of another program, or raises the error."""
 
 
 class Init:
     """``init_state(params, key, model_state=()) -> TrainState`` creates the sharded state."""
 
-    def __init__(self, program: StepProgram, step: TrainStep) -> None:
-        self._program = program
+    def __init__(self, step: TrainStep) -> None:
         self._step = step
 
     def __call__(
@@ -87,11 +90,11 @@ class Init:
           model_state: State that the model updates without gradients, without a worker dim.
         """
         step = self._step
-        inputs = {"params": params, "key": _to_typed_key(key), "model_state": model_state}
+        inputs = {"params": params, "key": to_typed_key(key), "model_state": model_state}
         inputs = sync_across_hosts("init_state", inputs, step.mesh)
         shardings = jax.tree.map(lambda x: x.sharding, step._prepare(**inputs))
-        initializer = jax.jit(self._program.initial_state, out_shardings=shardings)
-        trained = self._program.trained(inputs["params"])
+        initializer = jax.jit(step.function.initial_state, out_shardings=shardings)
+        trained = step.layout.trained(inputs["params"])
         state = step.for_caller(
             step._run_initializer(initializer, trained, inputs["key"], inputs["model_state"])
         )
@@ -103,11 +106,12 @@ class Init:
     ) -> TrainState:
         """Returns the state as sharded ``ShapeDtypeStruct``s, and prepares ``step`` for it."""
         step = self._step
-        abstract = step.for_caller(step._prepare(params, _to_typed_key(key), model_state))
+        abstract = step.for_caller(step._prepare(params, to_typed_key(key), model_state))
         return abstract._replace(step=AbstractStepCounter(abstract.step, step))
 
 
-def _to_typed_key(key: jax.Array | int) -> jax.Array:
+def to_typed_key(key: jax.Array | int) -> jax.Array:
+    """Converts a seed or a raw key to a typed key."""
     if isinstance(key, int):
         return jax.random.key(key)
     return key if jnp.issubdtype(key.dtype, jax.dtypes.prng_key) else jax.random.wrap_key_data(key)
@@ -121,26 +125,27 @@ class TrainStep:
     batch, converts the arguments to Auto axes, runs the jitted program, and converts the results
     back.
 
+    Args:
+      config, compiler_options, host_batch: The arguments of :func:`make_step`.
+      choose_planner: For a step that jdml has planned, returns the planner for a global batch, or
+        for None that of the example batch. Its state has a fixed layout.
+
     Attributes:
       steps_per_call: Number of steps per call; if it is over 1, batch and metrics have a leading
         dim of this size.
-      jitted: The program under ``jax.jit``.
       placer: Compares and joins the batches of several processes.
       frozen: The frozen parameters of the last call of ``init_state``.
-      frozen_shapes: Their shapes and shardings, also after ``init_state.abstract``.
       metrics_bytes: Bytes that a device has sent so far in :meth:`mean_metrics`.
       monitor: Warns if ADMM diverges; each call of ``init_state`` starts a new one.
-      fall_back: Is called if the first call of a program fails; see :meth:`fork`.
     """
 
     def __init__(
         self,
-        program: StepProgram,
-        steps_per_call: int = 1,
+        config: StepConfig,
         compiler_options: dict[str, Any] | None = None,
         host_batch: HostBatch = "auto",
+        choose_planner: Callable[[PyTree], StepPlanner[UpdateFunction]] | None = None,
     ) -> None:
-        config = program.config
         self.placer = BatchPlacer(
             "step",
             config.mesh,
@@ -150,53 +155,78 @@ class TrainStep:
             may_wait=not config.local_steps,
             num_losses=1 if config.partial_axes else config.num_workers,
         )
-        self.steps_per_call = steps_per_call
-        self.jitted = JittedStep(program, steps_per_call, compiler_options)
+        self.steps_per_call = config.steps_per_call
         self.frozen: tuple[jax.Array, ...] = ()
-        self.frozen_shapes: tuple[jax.ShapeDtypeStruct, ...] = ()
         self.metrics_bytes = 0
         self.monitor: DivergenceMonitor | None = None
-        self.fall_back: FallBack | None = None
-        self._program = program
         self._config = config
-        # If fork() sets this, it selects the program for each batch, in place of self.jitted.
-        self._choose_jitted: Callable[[PyTree], JittedStep] | None = None
+        self._compiler_options = compiler_options
+        self._choose_planner = choose_planner
+        self._planner = choose_planner(None) if choose_planner else None
+        self._secret_keys = None
+        if config.privacy is not None:
+            check_private_config(config, config.privacy)
+            self._secret_keys = SecretKeys("noise", config.privacy.insecure_seed)
         # This stays True once parameters have come with Explicit axes, or a loss has needed them.
         self._got_explicit = False
         self._checks = _OneTimeChecks()
 
-    def fork(
-        self,
-        choose_jitted: Callable[[PyTree], JittedStep] | None = None,
-        fall_back: FallBack | None = None,
-    ) -> Step:
+    def fork(self) -> Step:
         """Returns a copy that shares the compiled step, for training another state.
 
         Calling the copy's ``init_state`` does not replace this step's frozen parameters.
-
-        Args:
-          choose_jitted: Selects the program for a global batch. All programs must accept the same
-            state.
-          fall_back: Is called if the first call of a program fails.
         """
         other = copy.copy(self)
-        other.fall_back = fall_back or self.fall_back
-        other._choose_jitted = choose_jitted or self._choose_jitted
-        return Step(Init(self._program, other), other)
+        return Step(Init(other), other)
 
-    def jitted_for(self, batch: PyTree) -> JittedStep:
+    def get_planner(self, batch: PyTree = None) -> StepPlanner[UpdateFunction]:
+        """Returns the planner that calls the program for this global batch."""
+        if self._planner is None:
+            raise ValueError("Call init_state(params), or its abstract(params), before the step.")
+        if batch is None or self._choose_planner is None:
+            return self._planner
+        return self._choose_planner(batch)
+
+    def jitted_for(self, batch: PyTree) -> StepProgram[UpdateFunction]:
         """Returns the jitted program to use for this global batch."""
-        return self.jitted if self._choose_jitted is None else self._choose_jitted(batch)
+        return self.get_planner(batch).program
+
+    @property
+    def program(self) -> StepProgram[UpdateFunction]:
+        """The jitted program; in a Trainer, that for the example batch."""
+        return self.get_planner().program
+
+    @property
+    def function(self) -> UpdateFunction:
+        """The code that the program traces."""
+        return self.program.function
+
+    @property
+    def layout(self) -> StateShardings:
+        """The shapes and shardings of the state."""
+        return self.function.layout
+
+    @property
+    def config(self) -> StepConfig:
+        """The configuration. It gets ``partial_axes`` if a trace lets workers share their loss."""
+        return self._config if self._planner is None else self.function.config
+
+    @property
+    def frozen_shapes(self) -> tuple[jax.ShapeDtypeStruct, ...]:
+        """The shapes and shardings of the frozen parameters."""
+        return () if self._planner is None else self.layout.frozen_shapes
 
     @property
     def compiler_options(self) -> CompilerOptions:
         """The XLA options that are passed to the compiler, and the options that it rejected."""
-        return self.jitted.compiler_options
+        if self._planner is None:
+            return CompilerOptions(self._compiler_options, self.mesh)
+        return self.program.xla_options
 
     @property
     def stacking(self) -> StateStacker | None:
         """The converter that :meth:`stacked` uses; None if the state has no stacked form."""
-        return self.jitted.stacking
+        return None if self._planner is None else self.layout.stacking
 
     @property
     def rules_version(self) -> int | None:
@@ -264,19 +294,19 @@ class TrainStep:
     @property
     def cut(self) -> CutReport | None:
         """A report on the micro-batches of the last trace, unless they were averaged."""
-        return self._program.loss.split_report
+        return None if self._planner is None else self.function.gradient.loss.split_report
 
     @property
     def per_worker(self) -> TrainState:
         """The tree of the state, with True for each leaf that has a worker dim."""
         self._check_prepared("per_worker")
-        return self._program.layout.flags
+        return self.layout.flags
 
     @property
     def methods(self) -> tuple[PlacedMethod, ...]:
         """The methods in the chain that describe themselves (:func:`jdml.aggregate.described`)."""
         self._check_prepared("methods")
-        return self._program.layout.traced.methods
+        return self.layout.traced.methods
 
     @property
     def results(self) -> dict[str, str]:
@@ -290,30 +320,21 @@ class TrainStep:
     def overridden_results(self) -> frozenset[str]:
         """The parameters that :attr:`results` omits because the chain projects or freezes them."""
         self._check_prepared("overridden_results")
-        return self._program.layout.traced.overridden
+        return self.layout.traced.overridden
 
     @property
     def schedule_free(self) -> ScheduleFreeWeights:
         """The parameters that a schedule-free optimizer trains, with the paths of its state."""
-        flags = jax.tree.leaves(self.per_worker)
-        leaves = zip(leaves_with_paths(self.abstract_state), flags, strict=True)
-        shapes = {path: x.shape[int(flag) :] for (path, x), flag in leaves}
-        has_result = any(x.description.result for x in self.methods)
-        return find_weights(shapes, self.overridden_results, has_result)
-
-    @property
-    def program(self) -> StepProgram:
-        """The functions that are traced."""
-        return self._program
+        return self.layout.schedule_free
 
     @property
     def abstract_state(self) -> TrainState:
         """The shapes and shardings of the state, on Auto axes."""
         self._check_prepared("abstract_state")
-        return self._program.layout.abstract
+        return self.layout.abstract
 
     def _check_prepared(self, use: str) -> None:
-        if not self._program.is_prepared:
+        if self._planner is None:
             raise ValueError(f"Call init_state(params), or its abstract(params), before {use}.")
 
     def _prepare(self, params: PyTree, key: jax.Array, model_state: PyTree) -> TrainState:
@@ -324,25 +345,36 @@ class TrainStep:
     def _prepare_on_auto_axes(
         self, params: PyTree, key: jax.Array, model_state: PyTree
     ) -> TrainState:
-        self.jitted.prepare(params, key, model_state)
-        layout = self._program.layout
+        if self._choose_planner is None:
+            self._lay_out(declare_state(self._config, params, key, model_state))
+        layout = self.layout
         self.monitor = None
         # Several ADMMs in one chain give their metrics the same names, and the last one's remain.
         for init in layout.traced.inits:
             if init.description.name == "consensus_admm":
                 self.monitor = make_monitor(init, self._config.num_workers)
-        if layout.frozen_split is not None:
+        is_abstract = any(isinstance(x, jax.ShapeDtypeStruct) for x in jax.tree.leaves(params))
+        if layout.frozen_split is not None and not is_abstract:
             frozen = layout.frozen_split.frozen(params)
-            shardings = tuple(NamedSharding(self.mesh, spec) for spec in layout.frozen_specs)
-            self.frozen_shapes = jax.tree.map(
-                lambda x, s: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=s), frozen, shardings
-            )
-            if not any(isinstance(x, jax.ShapeDtypeStruct) for x in jax.tree.leaves(params)):
-                check_same_on_hosts("init_state", frozen, self.mesh)
-                self.frozen = jax.tree.map(
-                    put_local_shards, frozen, shardings
-                )  # copies only what must move
+            check_same_on_hosts("init_state", frozen, self.mesh)
+            shardings = tuple(x.sharding for x in layout.frozen_shapes)
+            self.frozen = jax.tree.map(put_local_shards, frozen, shardings)  # Only what must move.
         return layout.abstract
+
+    def _lay_out(self, state: StateShardings) -> None:
+        """Gives the builder the step for this state, unless it has that step already."""
+        if self._planner is not None and self.layout.signature == state.signature:
+            return
+        config = self._config
+        layout = lay_out_update(
+            config,
+            state,
+            None,
+            lambda policy, xla_options: UpdateFunction(config, state, xla_options),
+            policy=MemoryPolicy(is_optimized=config.is_optimized),
+            compiler_options=self._compiler_options,
+        )
+        self._planner = StepPlanner(layout)
 
     def initial_leaves(self, paths: Collection[str], params: PyTree = None) -> dict[str, jax.Array]:
         """Computes only the given leaves of the initial state, and returns them by path.
@@ -360,7 +392,7 @@ class TrainStep:
                 (zeros(abstract.params) if params is None else params, zeros(abstract.model_state)),
                 (flags.params, flags.model_state),
             )
-            state = self._program.initial_state(params, jax.random.key(0), model_state)
+            state = self.function.initial_state(params, jax.random.key(0), model_state)
             return {path: x for path, x in leaves_with_paths(state) if path in paths}
 
         shardings = {path: x.sharding for path, x in leaves_with_paths(abstract) if path in paths}
@@ -405,7 +437,11 @@ class TrainStep:
         """Runs the step on a batch that :meth:`place` has returned."""
         self._check_prepared("step")
         unstacked = get_unstacked_part(state)
-        self._program.check_call(unstacked)
+        if self.privacy is not None and isinstance(unstacked.step, jax.core.Tracer):
+            raise ValueError(
+                "step: a private step cannot be called inside jit or scan, whose program would "
+                "hold the secret and repeat the noise. Call it directly, or use steps_per_call."
+            )
         check_not_deleted("step", unstacked.params)
         before_step("step", unstacked.step, self.privacy)
         with self._auto_axes(state, batch) as (state, batch):
@@ -417,7 +453,7 @@ class TrainStep:
     @property
     def _is_explicit(self) -> bool:
         """Whether the parameters came with Explicit axes, or the loss needs them."""
-        needs_them = self._program.is_prepared and self._program.loss.call.explicit.is_used
+        needs_them = self._planner is not None and self.function.gradient.loss.call.explicit.is_used
         return self._got_explicit or needs_them
 
     def _auto_axes(self, *args: PyTree) -> contextlib.AbstractContextManager[PyTree]:
@@ -435,39 +471,52 @@ class TrainStep:
         return restore_axis_types(results, self._config.given_mesh, self._is_explicit)
 
     def _call[State: AnyState](self, state: State, batch: PyTree) -> tuple[State, Metrics]:
-        """Runs the jitted step on arguments with Auto axes, after any pending one-time checks.
+        """Runs the jitted step on arguments with Auto axes, after any pending one-time checks."""
+        planner = self.get_planner(batch)
+        arguments = state, batch, *self.make_extra_args()
 
-        The checks wait for the first call whose arguments are not tracers. They inspect the trace,
-        compare the programs of all processes, and look for excessive communication.
-        """
-        jitted = self.jitted_for(batch)
-        extra_args = self.make_extra_args()
-        checks = self._checks
-        self._check_trace(jitted, state, batch, extra_args)
-        set_status("a step")
-        if checks.has_seen_trace and not checks.has_seen_call:
-            # The call below reuses the trace and the compiled program.
-            def trace() -> jax.stages.Traced:
-                with collecting_rarely():
-                    return jitted.function(state).trace(state, batch, *extra_args)
+        def run(program: StepProgram[UpdateFunction]) -> tuple[State, Metrics]:
+            return _get_jitted(program, state)(*arguments)
 
-            jitted.check_hosts("step", lambda: trace().lower())
-            traced = trace()
-            check_no_leaked_tracer(jitted.program.config.caller, traced)
-            jitted.check_traffic(lambda: traced.lower().compile())
-            checks.has_seen_call = True
-        self.spend_budget(batch)
-        if self.placer.is_active:
-            order.count_step("a step")
-
-        def call(program: JittedStep) -> tuple[State, Metrics]:
-            return program.function(state)(state, batch, *extra_args)
-
-        retry = None if jitted.has_run else call
-        results = run_step(self, lambda: call(jitted), retry, state, batch)
-        jitted.has_run = True
-        self._got_explicit |= jitted.program.loss.call.explicit.is_used
+        if not is_outside_of_traces():  # The checks wait for a call with arrays.
+            self.spend_budget(batch)
+            results = run(planner.program)
+        else:
+            set_status("a step")
+            if not planner.has_run:
+                self._check_first_call(planner, arguments)
+            self.spend_budget(batch)
+            if self.placer.is_active:
+                order.count_step("a step")
+            results = self.run_monitored(planner, run, state)
+        self._got_explicit |= planner.program.function.gradient.loss.call.explicit.is_used
         return results
+
+    def _check_first_call(self, planner: StepPlanner[UpdateFunction], arguments: PyTree) -> None:
+        """Inspects the trace, compares the processes' programs, and checks the communication."""
+        program = planner.program
+
+        def trace() -> jax.stages.Traced:  # The call reuses the trace and the compiled program.
+            with collecting_rarely():
+                return _get_jitted(program, arguments[0]).trace(*arguments)
+
+        self._check_trace(program, arguments)
+        planner.check_hosts(lambda: trace().lower())
+        check_no_leaked_tracer(self._config.caller, trace())
+        planner.check(lambda: trace().lower())
+
+    def run_monitored[State](
+        self,
+        planner: StepPlanner[UpdateFunction],
+        run: Callable[[StepProgram[UpdateFunction]], tuple[State, Metrics]],
+        state: PyTree,
+    ) -> tuple[State, Metrics]:
+        """Returns ``planner.call(run, state)``, which the step's monitor watches."""
+        release_copies()  # A sampler's copy of the weights would take the step's memory.
+        self.monitor_before_call()
+        new_state, metrics = planner.call(run, state)
+        self.monitor_after_call(metrics)
+        return new_state, metrics
 
     def monitor_before_call(self) -> None:
         """Lets :attr:`monitor` warn, while the caller still has the state."""
@@ -481,7 +530,9 @@ class TrainStep:
         if metrics.keys() >= set(WATCHED_METRICS):
             self.monitor.after_steps(metrics, self.steps_per_call)
 
-    def lower(self, state: AnyState, batch: PyTree) -> Any:
+    def lower(
+        self, state: AnyState, batch: PyTree, _program: StepProgram[UpdateFunction] | None = None
+    ) -> Any:
         """Lowers the step like ``jax.jit(step).lower``, for arrays or ``ShapeDtypeStruct``s.
 
         Call the compiled program with ``(state, batch, *step.extra_args)``.
@@ -489,11 +540,12 @@ class TrainStep:
         self._check_prepared("step.lower")
         batch = self.placer.to_global_shapes(batch)
         with collecting_rarely(), self._auto_axes(state, batch) as (state, batch):
-            jitted = self.jitted_for(batch)
-            extra_args = self._program.extra_shapes(self.frozen or self.frozen_shapes)
-            self._check_trace(jitted, state, batch, extra_args)
-            lowered = jitted.function(state).lower(state, batch, *extra_args)
-        self._got_explicit |= jitted.program.loss.call.explicit.is_used
+            program = _program or self.jitted_for(batch)
+            frozen = self.frozen or self.frozen_shapes
+            arguments = state, batch, *get_extra_shapes(self._config, self.layout, frozen)
+            self._check_trace(program, arguments)
+            lowered = _get_jitted(program, state).lower(*arguments)
+        self._got_explicit |= program.function.gradient.loss.call.explicit.is_used
         return lowered
 
     def check_traffic(self, compiled: jax.stages.Compiled) -> None:
@@ -501,7 +553,7 @@ class TrainStep:
 
         The first call of the step runs the same check.
         """
-        self.jitted.check_traffic(lambda: compiled)
+        self.program.check_traffic(lambda: compiled)
 
     @property
     def extra_args(self) -> tuple[Any, ...]:
@@ -526,13 +578,17 @@ class TrainStep:
                 "step: the frozen parameters are missing, because init_state.abstract got shapes. "
                 "Pass the parameters themselves, or call init_state."
             )
-        return self._program.extra_args(self.frozen)
+        extra_args = get_extra_shapes(self._config, self.layout, self.frozen)
+        if self._secret_keys is None:
+            return extra_args
+        frozen, secret = extra_args
+        return frozen, self._secret_keys.take(len(secret))
 
     def with_frozen(self, params: PyTree) -> PyTree:
         """Merges the frozen parameters into the trained ones, such as ``state.params``."""
-        if not self._program.is_prepared:
+        if self._planner is None:
             return params
-        return self._program.layout.join(params, self.for_caller(self.frozen))
+        return self.layout.join(params, self.for_caller(self.frozen))
 
     def consensus(self, state: TrainState) -> tuple[PyTree, PyTree]:
         """Returns the trained model as ``(params, model_state)``, without worker dims.
@@ -586,7 +642,7 @@ class TrainStep:
             return []
         self.placer.check_used_batches()
         if self.local_steps:
-            means, sent = LocalMetrics(calls, self._program, self.steps_per_call).gather_means()
+            means, sent = LocalMetrics(calls, self.function, self.steps_per_call).gather_means()
             self.metrics_bytes += sent
             return means
         if self.steps_per_call == 1:
@@ -598,43 +654,28 @@ class TrainStep:
         indices = range(len(calls) * self.steps_per_call)
         return [jax.tree.map(operator.itemgetter(i), steps) for i in indices]
 
-    def _check_trace(self, jitted: JittedStep, *arguments: Any) -> None:
+    def _check_trace(self, program: StepProgram[UpdateFunction], arguments: PyTree) -> None:
         """Checks once for requested features that have no effect; skipped for tracer arguments."""
-        if not self._checks.has_seen_trace and not any(
-            isinstance(x, jax.core.Tracer) for x in jax.tree.leaves(arguments)
-        ):
-            jitted.check_trace(*arguments)
-            self._checks.is_network = self.monitor is not None and jitted.is_network(*arguments)
-            self._checks.has_seen_trace = True
+        leaves = jax.tree.leaves(arguments)
+        if self._checks.has_seen_trace or any(isinstance(x, jax.core.Tracer) for x in leaves):
+            return
+        state = arguments[0]
+        trace = functools.cache(lambda: _get_jitted(program, state).trace(*arguments).jaxpr)
+        check_features_are_used(program.function, trace, arguments)
+        if self.monitor is not None:
+            # A stacked state is that of a pipeline of layers. The parameters follow the counter.
+            self._checks.is_network = isinstance(state, StackedState) or has_hidden_layer(
+                trace(), range(1, 1 + len(jax.tree.leaves(state.params)))
+            )
+        self._checks.has_seen_trace = True
 
 
-def run_step(
-    step: TrainStep,
-    call: Callable[[], tuple[Any, Metrics]],
-    retry: Callable[[JittedStep], tuple[Any, Metrics]] | None,
-    state: PyTree,
-    batch: PyTree,
-) -> tuple[Any, Metrics]:
-    """Returns ``call()``, which runs a program of the step, under the step's monitor.
-
-    Args:
-      step, call: The step, and the call of its program.
-      retry: For a program's first call, calls another program in its place, if it fails to load.
-      state, batch: The arrays of the call.
-    """
-    release_copies()  # A sampler's copy of the weights would take the step's memory.
-    step.monitor_before_call()
-    try:
-        new_state, metrics = call()
-        if retry is not None and step.fall_back is not None:
-            wait_for_first_call(step.mesh, metrics)
-    except jax.errors.JaxRuntimeError as error:
-        if retry is None or step.fall_back is None:
-            raise
-        new_state = None  # The results of a call that has failed still take memory.
-        new_state, metrics = step.fall_back(error, state, batch, retry)
-    step.monitor_after_call(metrics)
-    return new_state, metrics
+def _get_jitted(program: StepProgram[UpdateFunction], state: AnyState) -> Any:
+    """Returns the jitted step for a stacked or an ordinary state, which it donates."""
+    function = program.function
+    if function.layout.stacking is None or isinstance(state, StackedState):
+        return program.jitted
+    return program.jit(function.unstacked_shardings)
 
 
 class Step(NamedTuple):
@@ -649,15 +690,4 @@ class _OneTimeChecks:
     """A record of the one-time checks that have run, shared between the forks of a step."""
 
     has_seen_trace: bool = False
-    has_seen_call: bool = False
     is_network: bool = False  # determined only for a step with a monitor
-
-
-def make_gradient_reporting_step(step: TrainStep, names: tuple[str, ...]) -> tuple[Init, TrainStep]:
-    """Rebuilds a step so that its metrics include the gradients with these ``names``.
-
-    The step must use neither privacy nor ``in_backward``.
-    """
-    program = StepProgram(dataclasses.replace(step._config, reported_gradients=names))
-    reporting = TrainStep(program, 1, step.compiler_options.passed)
-    return Init(program, reporting), reporting

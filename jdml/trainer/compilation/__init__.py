@@ -1,1 +1,0 @@
-"""Builds the training step from a task and its plan. Start reading at ``step``."""
