@@ -1,4 +1,4 @@
-"""The compiler's passes, in three lists. Every caller runs these lists, in this order.
+"""The compiler's passes, in three lists. Each list has the order of its passes.
 
 ===================  ==========================================  =============================
 list                 a pass sees                                 run by
@@ -10,7 +10,9 @@ list                 a pass sees                                 run by
 
 A pass is a function ``(program, settings) -> program``. Its first lines say when it applies; if it
 does not, it returns its argument. Callers choose passes only through the settings, most of which
-are off by default. ``JDML_DUMP_PASSES_TO=folder`` writes the jaxpr after each pass (``dumps``).
+are off by default. The ``drivers`` run the first two lists. A step runs the third one around the
+code that its passes need to see: the update, a gradient with its exchange, or the whole step.
+``JDML_DUMP_PASSES_TO=folder`` writes the jaxpr after each pass (``dumps``).
 """
 
 import dataclasses

@@ -30,17 +30,12 @@ from jdml._typing import PyTree
 from jdml.aggregate import mean_gradients
 from jdml.communicate.uncompressed import is_selected
 from jdml.communicate.wire import OneMessage, Stacks
-from jdml.compiler.drivers.loss import (
-    add_kernel_settings,
-    add_training_settings,
-    get_option_settings,
-)
+from jdml.compiler.drivers.loss import apply_all_passes
 from jdml.compiler.gradient_passes.accumulation.planner import round_up_to_divisor
 from jdml.compiler.gradient_passes.differentiation import LossWeights
 from jdml.compiler.gradient_passes.frozen import FrozenSplit
 from jdml.compiler.loss_passes.precision import Precision
-from jdml.compiler.loss_passes.ragged_dot.group import find_ragged_dots
-from jdml.compiler.passes import StepSettings, run_loss_passes, run_step_passes
+from jdml.compiler.passes import StepSettings, run_step_passes
 from jdml.compiler.step_passes.overlap.barriers import OverlapSettings
 from jdml.compiler.step_plan import StepPlan
 from jdml.compiler.task import PureLoss
@@ -160,16 +155,8 @@ class PlannedGradient:
 
     def _rewrite(self, loss: TracedLoss, precision: Precision | None) -> PureLoss:
         """Returns the loss with the Trainer's signature, after the loss passes."""
-        task = self.task
-        settings = dataclasses.replace(get_option_settings(task.options), precision=precision)
-        settings = add_kernel_settings(settings, self.plan.attention.value, self._mesh)
-        # With nothing to replace, these two passes would only trace the loss again.
-        if not any(find_ragged_dots(loss.jaxpr)):
-            settings = dataclasses.replace(settings, groups_matmuls=False)
-        if not self.plan.attention.value.report.replaced:
-            settings = dataclasses.replace(settings, min_attention_length=None)
-        settings = add_training_settings(settings, task, self.plan)
-        return run_loss_passes(self._as_pure_loss(loss), settings)
+        pure = self._as_pure_loss(loss)
+        return apply_all_passes(pure, loss.jaxpr, self.task, self.plan, self._mesh, precision)
 
     def _as_pure_loss(self, loss: TracedLoss) -> PureLoss:
         part = loss.part if isinstance(loss, LossInParts) else None

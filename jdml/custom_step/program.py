@@ -26,7 +26,6 @@ from jax.sharding import PartitionSpec as P
 
 from jdml.compiler.drivers.activations import ActivationSharder
 from jdml.compiler.drivers.forward import ForwardPasses, run_in_micro_batches
-from jdml.compiler.drivers.loss import get_option_settings
 from jdml.compiler.loss_passes.attention.report import AttentionReport
 from jdml.compiler.passes import StepSettings, run_step_passes
 from jdml.compiler.planning.attention import MIN_LENGTH
@@ -229,10 +228,9 @@ class CustomFunction:
         self._outer_activations = self._make_outer_sharder()
         # In a training step, `cast_outer_layers` casts the layers, but not the optimizer.
         has_precision = self._analysis.is_training or signature.copy is not None
-        settings = get_option_settings(self._options)
         fusion = self._choose_outer_fusion()
         self.outer_passes = ForwardPasses(
-            settings, fusion, self.mesh, not self._has_rules_for_seq, has_precision
+            self._options.precision, fusion, self.mesh, not self._has_rules_for_seq, has_precision
         )
 
     def _make_outer_sharder(self) -> ActivationSharder:

@@ -14,9 +14,8 @@ import jax.numpy as jnp
 from jax.sharding import PartitionSpec as P
 
 from jdml.communicate.codecs import Codec
-from jdml.compiler.drivers.loss import get_option_settings
+from jdml.compiler.drivers.loss import apply_precision_option
 from jdml.compiler.gradient_passes.accumulation.planner import AccumulationPlanner
-from jdml.compiler.passes import run_loss_passes
 from jdml.compiler.planning.ragged import apply_grouped_matmuls
 from jdml.compiler.task import LossTask, NetworkRemedy, PureLoss
 from jdml.custom_step.analysis.roles import StepAnalysis
@@ -124,7 +123,7 @@ def make_site_task(analysis: StepAnalysis, site: LossSite, options: JitOptions) 
     weight_bytes = sum(weight.size * weight.dtype.itemsize for weight in weights)
     return SiteTask(
         site=site,
-        loss=run_loss_passes(as_pure_loss(site, site.loss.evaluate), get_option_settings(options)),
+        loss=apply_precision_option(as_pure_loss(site, site.loss.evaluate), options),
         params=weights,
         model_state=shared,
         batch=batch,

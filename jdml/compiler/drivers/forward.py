@@ -15,7 +15,7 @@ from jdml.compiler.drivers.loss import add_kernel_settings
 from jdml.compiler.gradient_passes.accumulation.loops import run_split_loss
 from jdml.compiler.gradient_passes.accumulation.search import trace_and_split
 from jdml.compiler.loss_passes.attention.report import AttentionReport, FusionObstacle
-from jdml.compiler.loss_passes.precision import get_16_bit_dtype
+from jdml.compiler.loss_passes.precision import Precision, get_16_bit_dtype
 from jdml.compiler.passes import Function, LossSettings, run_loss_passes
 from jdml.compiler.step_plan import FusedAttention, MemoryPolicy
 
@@ -28,7 +28,7 @@ class ForwardPasses:
     """Applies the loss passes to code that is not differentiated.
 
     Args:
-      has_precision: Whether the matmuls of the code are already cast to ``settings.precision``.
+      has_precision: Whether the matmuls of the code are already cast to ``precision``.
 
     Attributes:
       report: The attention in the last trace of a rewritten function.
@@ -36,15 +36,14 @@ class ForwardPasses:
 
     def __init__(
         self,
-        settings: LossSettings,
+        precision: Precision | None,
         attention: FusedAttention,
         mesh: Mesh,
         may_store_scores: bool,
         has_precision: bool = False,
     ) -> None:
-        self._cache_dtype = settings.precision and get_16_bit_dtype(settings.precision)
-        if has_precision:
-            settings = dataclasses.replace(settings, precision=None)
+        self._cache_dtype = precision and get_16_bit_dtype(precision)
+        settings = LossSettings(precision=None if has_precision else precision)
         self._settings = add_kernel_settings(settings, attention, mesh)
         self._may_store_scores = may_store_scores
         self.report = AttentionReport()

@@ -1,8 +1,12 @@
-"""Translates a plan into the settings of the loss passes.
+"""Selects the loss passes. Nothing but the drivers runs them, and ``passes.py`` has their order.
 
-Planning needs the loss with its precision and its kernels, so a task's loss has already had the
-passes before ``attention_fusion``. The Trainer's step applies the others to that loss. ``jdml.jit``
-traces its loss again on the mesh, and applies all of them.
+Planning needs the loss with its precision and its kernels, so a task's loss gets the list in parts:
+
+1. :func:`apply_precision_option`, before anything is planned;
+2. :func:`apply_kernels`, once the devices are known;
+3. :func:`apply_plan`, for each program that the search builds.
+
+``jdml.jit`` traces its loss again on the mesh, and :func:`apply_all_passes` runs the whole list.
 """
 
 import dataclasses
@@ -11,13 +15,16 @@ from collections.abc import Callable
 from typing import Any
 
 import jax
+from jax.extend.core import Jaxpr
 from jax.sharding import Mesh
 
 from jdml._typing import PyTree
 from jdml.compiler.gradient_passes.auto_sharding.experts import EXPERT
+from jdml.compiler.loss_passes.precision import Precision
+from jdml.compiler.loss_passes.ragged_dot.group import find_ragged_dots
 from jdml.compiler.loss_passes.scans.rewrite import has_scans
 from jdml.compiler.options import PlanOptions
-from jdml.compiler.passes import LossSettings, run_loss_passes
+from jdml.compiler.passes import Function, LossSettings, run_loss_passes
 from jdml.compiler.pipeline.pipeline import Pipeline
 from jdml.compiler.step_plan import FusedAttention, StepPlan
 from jdml.compiler.task import LossTask, PureLoss
@@ -27,9 +34,14 @@ from jdml.tracing.shared_segments import is_worth_sharing
 from jdml.tracing.trace_cache import with_cached_traces
 
 
-def get_option_settings(options: PlanOptions) -> LossSettings:
-    """Selects the first passes, which need no plan. Training and evaluation both get them."""
-    return LossSettings(precision=options.precision)
+def apply_precision_option(loss: Function, options: PlanOptions) -> Function:
+    """Applies the first pass, which needs no plan."""
+    return run_loss_passes(loss, LossSettings(precision=options.precision))
+
+
+def apply_kernels[TaskT: LossTask](task: TaskT, **settings: Any) -> TaskT:
+    """Returns the task with grouped matmuls or cuDNN's calls replaced; see ``LossSettings``."""
+    return task.replace(loss=run_loss_passes(task.loss, LossSettings(**settings)))
 
 
 def add_kernel_settings(
@@ -47,7 +59,7 @@ def add_kernel_settings(
     )
 
 
-def get_attention_settings(attention: FusedAttention, device: object) -> LossSettings:
+def _get_attention_settings(attention: FusedAttention, device: object) -> LossSettings:
     """Selects the attention fusion that a task's loss still lacks."""
     return LossSettings(
         device=device,
@@ -58,12 +70,12 @@ def get_attention_settings(attention: FusedAttention, device: object) -> LossSet
 
 def apply_attention_fusion(task: LossTask, attention: FusedAttention, device: object) -> PureLoss:
     """Returns the task's loss with fused attention, on which the planner estimates costs."""
-    fused = run_loss_passes(task.loss, get_attention_settings(attention, device))
+    fused = run_loss_passes(task.loss, _get_attention_settings(attention, device))
     # Several analyses trace it. Without fusion, they share their traces with those of the task.
     return task.loss if fused is task.loss else with_cached_traces(fused)
 
 
-def add_training_settings(
+def _add_training_settings(
     settings: LossSettings, task: LossTask, plan: StepPlan, user_pipeline: Pipeline | None = None
 ) -> LossSettings:
     """Adds the passes that only a training step needs.
@@ -93,8 +105,34 @@ def add_training_settings(
 
 def apply_plan(task: LossTask, plan: StepPlan, user_pipeline: Pipeline | None = None) -> Any:
     """Returns the task's loss after the passes that it still lacks for a training step."""
-    settings = get_attention_settings(plan.attention.value, first_device(plan.mesh.value))
-    return run_loss_passes(task.loss, add_training_settings(settings, task, plan, user_pipeline))
+    settings = _get_attention_settings(plan.attention.value, first_device(plan.mesh.value))
+    return run_loss_passes(task.loss, _add_training_settings(settings, task, plan, user_pipeline))
+
+
+def apply_all_passes(
+    loss: Function,
+    jaxpr: Jaxpr,
+    task: LossTask,
+    plan: StepPlan,
+    mesh: Mesh,
+    precision: Precision | None,
+) -> Function:
+    """Returns a new trace of the task's loss, which evaluates ``jaxpr``, after all passes."""
+    settings = add_kernel_settings(LossSettings(precision=precision), plan.attention.value, mesh)
+    # With nothing to replace, these two passes would only trace the loss again.
+    if not any(find_ragged_dots(jaxpr)):
+        settings = dataclasses.replace(settings, groups_matmuls=False)
+    if not plan.attention.value.report.replaced:
+        settings = dataclasses.replace(settings, min_attention_length=None)
+    return run_loss_passes(loss, _add_training_settings(settings, task, plan))
+
+
+def apply_all_savings(loss: Function, device: object, num_chunks: int) -> Function:
+    """Returns the loss with fused attention, chunks, and all of its layers recomputed."""
+    settings = LossSettings(
+        device=device, min_attention_length=0, num_chunks=num_chunks, remat_fraction=1.0
+    )
+    return run_loss_passes(loss, settings)
 
 
 def has_pipeline(task: LossTask, plan: StepPlan) -> bool:

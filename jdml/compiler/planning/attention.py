@@ -12,9 +12,9 @@ from typing import Any
 
 from jax.sharding import Mesh
 
+from jdml.compiler.drivers.loss import apply_kernels
 from jdml.compiler.loss_passes.attention.fuse import explain_traced_attention
 from jdml.compiler.loss_passes.attention.report import AttentionReport, FusionObstacle
-from jdml.compiler.passes import LossSettings, run_loss_passes
 from jdml.compiler.step_plan import Decision, FusedAttention
 from jdml.compiler.task import LossTask
 
@@ -78,8 +78,8 @@ def with_shardable_cudnn[LossTaskT: LossTask](
     report = AttentionReport((*report.replaced, *biased), tuple(kept))
     value = FusedAttention(min_length, report, replaces_biased_cudnn=bool(biased))
     fusion = Decision(value, fusion.chosen_by, fusion.reason)
-    settings = LossSettings(replaced_cudnn_calls="all" if replaces_biased else "unbiased")
-    return task.replace(loss=run_loss_passes(task.loss, settings)), fusion
+    replaced = "all" if replaces_biased else "unbiased"
+    return apply_kernels(task, replaced_cudnn_calls=replaced), fusion
 
 
 def memory_advice(attention: FusedAttention) -> str:

@@ -10,9 +10,9 @@ from collections.abc import Sequence
 from typing import Any
 
 from jdml._checks import abridged
+from jdml.compiler.drivers.loss import apply_kernels
 from jdml.compiler.loss_passes.ragged_dot.group import choose_for_ragged_dots, find_ragged_dots
 from jdml.compiler.loss_passes.ragged_dot.local_routing import GlobalRouting, route_locally
-from jdml.compiler.passes import LossSettings, run_loss_passes
 from jdml.compiler.task import LossTask
 from jdml.kernels.backends import Choice
 from jdml.kernels.experts.backends import GPU_RAGGED_DOT, PADDED
@@ -56,8 +56,7 @@ def apply_grouped_matmuls[LossTaskT: LossTask](
     if num_devices > 1:
         _, global_routings = route_locally(task.jaxpr, choice.backend)
         messages += _describe_global_routing(global_routings, num_devices)
-    settings = LossSettings(device=device, groups_matmuls=True)
-    return task.replace(loss=run_loss_passes(task.loss, settings)), messages
+    return apply_kernels(task, device=device, groups_matmuls=True), messages
 
 
 def _describe_replacement(lines: str, choice: Choice) -> str:

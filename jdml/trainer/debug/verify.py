@@ -22,8 +22,8 @@ from jdml._internals.errors import is_of_unbound_axis
 from jdml._typing import PyTree
 from jdml.aggregate import mean_gradients
 from jdml.aggregate.mean_gradients import is_compressed_mean
+from jdml.compiler.drivers.loss import apply_all_savings
 from jdml.compiler.loss_passes.calls import with_rewritten_jaxpr
-from jdml.compiler.passes import LossSettings, run_loss_passes
 from jdml.compiler.step_plan import StepPlan
 from jdml.runtime.optimizing import is_falling_back
 from jdml.sharding import describe
@@ -193,13 +193,8 @@ class TrainerUnderTest(StepUnderTest):
         return reference
 
     def _save_memory(self, loss_fn: Any) -> Any:
-        settings = LossSettings(
-            device=first_device(self.mesh),
-            min_attention_length=0,
-            num_chunks=64 if self._plan.num_chunks.value > 1 else 1,
-            remat_fraction=1.0,
-        )
-        return run_loss_passes(loss_fn, settings)
+        num_chunks = 64 if self._plan.num_chunks.value > 1 else 1
+        return apply_all_savings(loss_fn, first_device(self.mesh), num_chunks)
 
     def _build_step(
         self,

@@ -23,7 +23,6 @@ from jdml.compiler.drivers.forward import (
     list_micro_batch_counts,
     run_in_micro_batches,
 )
-from jdml.compiler.drivers.loss import get_option_settings
 from jdml.compiler.planning.loop.forward import ForwardRefusal
 from jdml.compiler.step_plan import MemoryPolicy, StepPlan
 from jdml.sharding import optimizer_specs, shard, to_host
@@ -181,8 +180,9 @@ class ForwardProgram(BatchProgram):
         # The cache logs each message only once.
         self._log_message = functools.cache(lambda line: context.log(f"{caller}: {line}"))
         self._log_plan = functools.cache(context.log)
-        settings = get_option_settings(options)
-        self._passes = ForwardPasses(settings, plan.attention.value, mesh, plan.may_store_scores)
+        self._passes = ForwardPasses(
+            options.precision, plan.attention.value, mesh, plan.may_store_scores
+        )
         self._activations = ActivationSharder(
             mesh, self._batch_axes, rules, options.constrain_activations, quantizes=False
         )

@@ -24,14 +24,9 @@ import jax
 from jdml._checks import abridged
 from jdml._internals.errors import is_of_unbound_axis
 from jdml._typing import PyTree
-from jdml.compiler.drivers.loss import get_option_settings
+from jdml.compiler.drivers.loss import apply_precision_option
 from jdml.compiler.gradient_passes.fp8_scales import get_fp8_scales
-from jdml.compiler.gradient_passes.frozen import (
-    FrozenSelector,
-    FrozenSplit,
-    filter_trainable,
-)
-from jdml.compiler.passes import run_loss_passes
+from jdml.compiler.gradient_passes.frozen import FrozenSelector, FrozenSplit, filter_trainable
 from jdml.compiler.pipeline.pipeline import Pipeline
 from jdml.sharding.mesh import WORKERS
 from jdml.sharding.paths import leaves_with_paths
@@ -141,8 +136,7 @@ def _trace_task(
     # Frozen parameters are normally left out of the training state. A frozen parameter that the
     # loss overwrites must stay in it, and is only hidden from the optimizer.
     constant = frozen.difference(loss.written, tied)
-    settings = get_option_settings(options)
-    rewritten = loss.apply_rewrite(lambda function: run_loss_passes(function, settings))
+    rewritten = loss.apply_rewrite(functools.partial(apply_precision_option, options=options))
     return Task(
         model_loss=loss,
         loss=without_gradients(rewritten, tied),
