@@ -49,7 +49,7 @@ ALLOWED: dict[str, set[str]] = {
     "plan": _TRAINING | {"models"},
     "weights": _TRAINING | _MODELS,
     "custom_step": _TRAINING | {"weights"},
-    "trainer": _TRAINING | {"weights", "islands", "models"},
+    "trainer": _TRAINING - {"compiler"} | {"weights", "islands", "models", "partition.pipeline"},
     "rewrite": {"compiler"},
     "partition.pipeline": {"compiler"},
     "recipes": _JOBS | _PUBLIC,

@@ -19,8 +19,8 @@ from rich.table import Table
 import jdml
 from benchmarks.harness.machine import console_of_tables
 from benchmarks.memory.models import Form, Llama, VisionTransformer, cross_entropy
+from jdml._typing import Remat
 from jdml.communicate.codecs import int8
-from jdml.compiler.costs.traced.case import Remat
 from jdml.sharding import (
     ASYNCHRONOUS_ON_GPU,
     WITHOUT_GPUS,

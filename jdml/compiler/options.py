@@ -12,14 +12,11 @@ import jax.numpy as jnp
 from jax.sharding import Mesh
 
 from jdml._checks import check_choice, check_int, check_number, refuse
-from jdml._typing import PyTree
+from jdml._typing import FrozenSelector, MeshSizes, Precision, PyTree, Remat
 from jdml.communicate.codecs import Codec
 from jdml.communicate.fsdp import check_fsdp_codec
 from jdml.compiler.costs.chips.device_memory import MemoryBudget, get_memory_budget
 from jdml.compiler.costs.chips.topology import Topology, check_bandwidth, topology_of
-from jdml.compiler.costs.traced.case import Remat
-from jdml.compiler.gradient_passes.frozen import FrozenSelector
-from jdml.compiler.loss_passes.precision import Precision
 from jdml.compiler.pipeline.schedule import Schedule
 from jdml.compiler.xla_options import check_compiler_options
 from jdml.runtime.messages import all_gather
@@ -28,8 +25,6 @@ from jdml.sharding.multihost.batches import HostBatch
 from jdml.sharding.programs.overlap import ASYNCHRONOUS_ON_GPU, ASYNCHRONOUS_ON_TPU, OPTIONS_BY_TPU
 from jdml.sharding.trees.optimizer import OptimizerMemory, ZeroStage
 from jdml.sharding.user_mesh.roles import AxisRoles, check_axis_roles
-
-MeshSizes = Mapping[str, int | Literal["auto"]]
 
 _TPU_OPTIONS = dict.fromkeys(itertools.chain(ASYNCHRONOUS_ON_TPU, *OPTIONS_BY_TPU.values()))
 FLOAT8 = {"xla_allow_excess_precision": False}
@@ -87,6 +82,8 @@ class PlanOptions(abc.ABC):
     compiler_options: dict[str, Any] | None
 
     def __post_init__(self) -> None:
+        if isinstance(self.precision, type | jnp.dtype):  # such as jnp.bfloat16
+            object.__setattr__(self, "precision", jnp.dtype(self.precision).name)
         if not isinstance(self.rules, Rules | None):
             refuse(self.caller, "rules", self.rules, "a jdml.sharding.Rules")
         if self.precision not in (None, *get_args(Precision)):
@@ -169,11 +166,6 @@ class PlanOptions(abc.ABC):
         if not given:
             return get_memory_budget(devices)
         return MemoryBudget(usable=min(given), limit=min(given))
-
-
-def get_dtype_name(given: Any) -> Any:
-    """Converts a dtype such as ``jnp.bfloat16`` to its name; returns other values unchanged."""
-    return jnp.dtype(given).name if isinstance(given, type | jnp.dtype) else given
 
 
 def _check_compiler_options(caller: str, given: Any) -> None:

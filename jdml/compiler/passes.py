@@ -22,6 +22,7 @@ from typing import Any, Literal, NamedTuple
 from jax.extend.core import Jaxpr
 from jax.sharding import Mesh
 
+from jdml._typing import Precision
 from jdml.compiler import dumps
 from jdml.compiler.analysis.graph import DataflowGraph
 from jdml.compiler.analysis.trace import rebuild_graph
@@ -39,7 +40,7 @@ from jdml.compiler.loss_passes.attention.report import AttentionReport
 from jdml.compiler.loss_passes.chunking.transform import in_pieces
 from jdml.compiler.loss_passes.in_place_scans import with_in_place_scans
 from jdml.compiler.loss_passes.narrow_caches import with_narrow_caches
-from jdml.compiler.loss_passes.precision import Precision, mixed_precision
+from jdml.compiler.loss_passes.precision import mixed_precision
 from jdml.compiler.loss_passes.quantize import with_quantization_marks
 from jdml.compiler.loss_passes.ragged_dot.group import group_ragged_dots
 from jdml.compiler.loss_passes.ragged_dot.recompute import recompute_experts

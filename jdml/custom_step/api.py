@@ -8,12 +8,9 @@ from typing import Any, Literal, Never
 from jax.sharding import Mesh
 from rich.console import Console
 
-from jdml._typing import PyTree
+from jdml._typing import MeshSizes, Precision, PyTree, Remat
 from jdml.communicate.codecs import Codec
 from jdml.communicate.uncompressed import PathSelector
-from jdml.compiler.costs.traced.case import Remat
-from jdml.compiler.loss_passes.precision import Precision
-from jdml.compiler.options import MeshSizes, get_dtype_name
 from jdml.compiler.pipeline.schedule import Schedule
 from jdml.custom_step import checks
 from jdml.custom_step.graph_mode import resolve_graph_mode
@@ -166,7 +163,7 @@ def jit(
         bandwidth=bandwidth,
         remat=remat,
         accumulate=accumulate,
-        precision=get_dtype_name(precision),
+        precision=precision,
         fuse_attention=fuse_attention,
         codec=codec,
         uncompressed=uncompressed,

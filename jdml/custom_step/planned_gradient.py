@@ -26,7 +26,7 @@ import jax.numpy as jnp
 from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
-from jdml._typing import PyTree
+from jdml._typing import Precision, PyTree
 from jdml.aggregate import mean_gradients
 from jdml.communicate.uncompressed import is_selected
 from jdml.communicate.wire import OneMessage, Stacks
@@ -34,7 +34,6 @@ from jdml.compiler.drivers.loss import apply_all_passes
 from jdml.compiler.gradient_passes.accumulation.planner import round_up_to_divisor
 from jdml.compiler.gradient_passes.differentiation import LossWeights
 from jdml.compiler.gradient_passes.frozen import FrozenSplit
-from jdml.compiler.loss_passes.precision import Precision
 from jdml.compiler.passes import StepSettings, run_step_passes
 from jdml.compiler.step_passes.overlap.barriers import OverlapSettings
 from jdml.compiler.step_plan import StepPlan

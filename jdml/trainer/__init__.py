@@ -18,10 +18,8 @@ from typing import TYPE_CHECKING
 from jdml._on_demand import import_on_demand
 
 if TYPE_CHECKING:
-    from jdml.compiler.reports.memory import MemoryUse
-    from jdml.compiler.step_plan import LosingCandidate
     from jdml.step.nans import NanReport
-    from jdml.step.report import Report
+    from jdml.step.report import LosingCandidate, MemoryUse, Report
     from jdml.step.verify.result import Verification
     from jdml.trainer.trainer import Trainer
     from jdml.weights.loading.model import load

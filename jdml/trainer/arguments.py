@@ -8,12 +8,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-import jax.numpy as jnp
-
-from jdml._checks import abridged, can_take, check_int, refuse
-from jdml._typing import PyTree
+from jdml._checks import can_take, check_int, refuse
 from jdml.runtime import storage
-from jdml.sharding.paths import leaves_with_paths
 
 _SET_BY_FIT = {
     "key": "pass it to the Trainer",
@@ -21,19 +17,6 @@ _SET_BY_FIT = {
     "model_state": "leave it out",
 }
 """Options of ``jdml.train.run`` that ``fit`` sets itself, each with advice for the user."""
-
-
-def check_weights(unfrozen: PyTree) -> None:
-    """Raises ``ValueError`` if any unfrozen parameter is complex, or if none is a float."""
-    dtypes = {path: x.dtype for path, x in leaves_with_paths(unfrozen)}
-    if paths := [path for path, x in dtypes.items() if jnp.issubdtype(x, jnp.complexfloating)]:
-        raise ValueError(
-            f"Trainer: {abridged(paths, 3)} is complex, but only real weights are trained. Keep "
-            "the real and the imaginary part as two, and join them with jax.lax.complex."
-        )
-    if not any(jnp.issubdtype(x, jnp.floating) for x in dtypes.values()):
-        named = abridged([f"{path} is {x}" for path, x in dtypes.items()], 3)
-        raise ValueError(f"Trainer: there are no floats to train ({named}); convert the weights.")
 
 
 def check_fit_arguments(

@@ -18,6 +18,7 @@ import numpy as np
 from jax.sharding import Mesh, PartitionSpec
 
 from jdml._typing import PyTree
+from jdml.compiler.fallback import call_with_fallback
 from jdml.compiler.planning.annotations import INFERRED_SPECS
 from jdml.compiler.planning.joined_batches import check_no_pairing_in_loss
 from jdml.compiler.planning.loop.stored import read_stored_plan
@@ -27,6 +28,7 @@ from jdml.runtime.garbage import collecting_rarely
 from jdml.runtime.messages import all_gather
 from jdml.sharding.batches.samples import split_batch_shapes
 from jdml.sharding.paths import leaves_with_paths
+from jdml.sharding.platforms import fast_compile_options
 from jdml.step.losses import allows_any_micro_batches, count_batch_shards
 from jdml.step.options import OtherLayouts
 from jdml.step.planner import StepPlanner
@@ -151,6 +153,16 @@ class TaskPlanner:
         if is_in_doubt(self.plan.mesh) and self._may_change_mesh():
             self._search(self.example.settle, arrays)
         self.keep_mesh()
+
+    @collecting_rarely()
+    def create_weights(self, place: Callable[..., tuple[PyTree, PyTree]]) -> tuple[PyTree, PyTree]:
+        """Returns ``place(mesh, specs, XLA's options)``. That makes the mesh final."""
+        self.keep_mesh()
+        # Checkpoints omit frozen weights, so these must be recreated bit for bit. Other compiler
+        # options could change them.
+        options = fast_compile_options(self.mesh) if self.task.options.frozen is None else None
+        create = functools.partial(place, self.mesh, self.weight_specs, options)
+        return call_with_fallback("Trainer", self.mesh, create)
 
     def refuse_if_too_large(self, arrays: PyTree) -> None:
         """If no mesh has enough memory by the estimate, compiles the step, which may raise."""

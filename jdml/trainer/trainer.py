@@ -19,14 +19,9 @@ from jax.sharding import Mesh
 from rich.console import Console
 
 from jdml._checks import check_int, check_keywords, check_number
-from jdml._typing import PyTree
+from jdml._typing import FrozenSelector, MeshSizes, Precision, PyTree, Remat
 from jdml.communicate.codecs import Codec
-from jdml.compiler.costs.traced.case import Remat
-from jdml.compiler.gradient_passes.frozen import FrozenSelector
-from jdml.compiler.loss_passes.precision import Precision
-from jdml.compiler.options import MeshSizes, get_dtype_name
-from jdml.compiler.pipeline.schedule import Schedule
-from jdml.compiler.planning.joined_batches import check_no_pairing_in_loss
+from jdml.partition.pipeline import Schedule
 from jdml.runtime.attendance import require_all_processes
 from jdml.runtime.console import default_console, print_message
 from jdml.runtime.garbage import collecting_rarely
@@ -76,6 +71,7 @@ from jdml.trainer.user_mesh.boundary import MeshBoundary, hiding_user_mesh
 from jdml.trainer.user_mesh.choice import MeshChooser
 from jdml.weights.exporting.options import ExportOptions, as_destination
 from jdml.weights.grouping import Split, Stack
+from jdml.weights.initial import InitialWeights
 from jdml.weights.loading.loader import LoadOptions
 from jdml.weights.loading.opening import SourceLocation
 from jdml.weights.loading.runs import StepChoice
@@ -291,7 +287,7 @@ class Trainer:
             key=key,
             frozen=frozen,
             ema=ema,
-            precision=get_dtype_name(precision),
+            precision=precision,
             privacy=privacy,
             optimizer_paths=optimizer_paths,
             loss_per_part=loss_per_part,
@@ -327,14 +323,13 @@ class Trainer:
         self._log = functools.partial(print_message, self._console)
         with collecting_rarely():
             # Trace the model, the loss and the optimizer on shapes alone.
-            chooser = MeshChooser(model, loss_fn, optimizer, batch, options, self._log)
+            create = functools.partial(InitialWeights, model, self._log)
+            chooser = MeshChooser(create, loss_fn, optimizer, batch, options, self._log)
             task, own_mesh = chooser.choose()
             task.effects.warn()
             initial = chooser.initial
             # Choose the mesh, the specs and the pipeline. Memory is planned at the first step.
             with hiding_user_mesh(task.tracer.user):
-                if chooser.reader.is_joined and not task.loss_per_worker:
-                    check_no_pairing_in_loss(task)
                 planner = TaskPlanner(task, initial.on_devices, self._log, own_mesh)
                 planner.log_layout()
                 planner.refuse_if_too_large(initial.on_devices)
@@ -779,6 +774,7 @@ class Trainer:
                 "verify: the loss runs a pipeline of its own, so it is no program for one device. "
                 "Compare it with your loss without stages."
             )
+        _ = self._state.planned_step
         step = TrainerUnderTest(self._state, self._reader(unwrap_batch(batch)))
         return Verifier(step, self._log, "a Trainer", tolerance).verify()
 

@@ -9,13 +9,13 @@ from typing import Any
 
 from jax.sharding import Mesh, PartitionSpec
 
-from jdml._typing import PyTree
+from jdml._typing import Precision, PyTree
 from jdml.compiler.drivers.activations import ActivationSharder
 from jdml.compiler.drivers.loss import add_kernel_settings
 from jdml.compiler.gradient_passes.accumulation.loops import run_split_loss
 from jdml.compiler.gradient_passes.accumulation.search import trace_and_split
 from jdml.compiler.loss_passes.attention.report import AttentionReport, FusionObstacle
-from jdml.compiler.loss_passes.precision import Precision, get_16_bit_dtype
+from jdml.compiler.loss_passes.precision import get_16_bit_dtype
 from jdml.compiler.passes import Function, LossSettings, run_loss_passes
 from jdml.compiler.step_plan import FusedAttention, MemoryPolicy
 

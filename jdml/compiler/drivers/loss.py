@@ -18,9 +18,8 @@ import jax
 from jax.extend.core import Jaxpr
 from jax.sharding import Mesh
 
-from jdml._typing import PyTree
+from jdml._typing import Precision, PyTree
 from jdml.compiler.gradient_passes.auto_sharding.experts import EXPERT
-from jdml.compiler.loss_passes.precision import Precision
 from jdml.compiler.loss_passes.ragged_dot.group import find_ragged_dots
 from jdml.compiler.loss_passes.scans.rewrite import has_scans
 from jdml.compiler.options import PlanOptions

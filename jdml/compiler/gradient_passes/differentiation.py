@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jdml._typing import PyTree
+from jdml._typing import Metrics, PyTree
 from jdml.compiler.gradient_passes.accumulation.search import LossRewrite
 from jdml.compiler.gradient_passes.fp8_scales import get_fp8_scales, with_fp8_scales
 from jdml.compiler.gradient_passes.frozen import filter_trainable, merge_trainable
@@ -31,7 +31,6 @@ WorkerAxis = str | tuple[str, ...]
 ``()`` stands for one program on the global batch.
 """
 
-Metrics = dict[str, jax.Array]
 
 STACKED = "jdml.stacked"
 """The metrics under this key get a leading dim of micro-batches, instead of being averaged."""

@@ -18,14 +18,10 @@ import jax
 import optax
 
 from jdml._checks import abridged
-from jdml._typing import PyTree
+from jdml._typing import FrozenSelector, PyTree
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.trees.unmatched_patterns import suggest_nearest_names, warn_of_unmatched
 from jdml.tracing.walk import is_float
-
-FrozenSelector = str | Callable[[str], bool]
-"""A regular expression that is searched for in a parameter's path (``"layers/mlp/up/kernel"``), or
-a function of the path."""
 
 
 def all_but(pattern: str) -> Callable[[str], bool]:

@@ -15,13 +15,14 @@ unchanged, and the Trainer uses :func:`plan_precision` to report the reason.
 import enum
 import functools
 from collections.abc import Callable, Collection, Iterator
-from typing import Any, Literal, NamedTuple, get_args
+from typing import Any, NamedTuple, get_args
 
 import jax
 import jax.numpy as jnp
 from jax.extend.core import Jaxpr, JaxprEqn, Var
 
 from jdml._checks import check_choice
+from jdml._typing import Precision
 from jdml.compiler.analysis.precision_sensitivity import (
     find_precision_sensitivity,
     get_contraction_size,
@@ -39,8 +40,6 @@ from jdml.tracing.dataflow import NO_LABELS, Labels, propagate_labels
 from jdml.tracing.interpret import trace_replacement
 from jdml.tracing.primitives import OpKind, get_op_kind, has_custom_rules
 from jdml.tracing.walk import get_bodies, get_dtype, rewrite_jaxpr, source_line, walk_equations
-
-Precision = Literal["bfloat16", "float16", "float8"]
 
 _CONTRACTION_KINDS = (OpKind.MATMUL, OpKind.CONVOLUTION)
 _WEIGHTS: Labels = frozenset({"weights"})

@@ -25,7 +25,7 @@ from jax.custom_derivatives import SymbolicZero, custom_vjp_primal_tree_values
 from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
-from jdml._typing import PyTree
+from jdml._typing import Metrics, PyTree
 from jdml.communicate.codecs import Codec
 from jdml.compiler.pipeline import end_params
 from jdml.compiler.pipeline.activation_codec import check_codec, token_width
@@ -46,8 +46,6 @@ from jdml.compiler.stages.layer_assignment import LayerAssignment, assign_layers
 from jdml.compiler.stages.staged_loss import StagedLoss
 from jdml.sharding.constrain import manual_axes
 from jdml.sharding.paths import leaves_with_paths
-
-Metrics = dict[str, jax.Array]
 
 
 def pipeline(

@@ -13,9 +13,10 @@ from typing import Any
 
 import jax
 
+from jdml._typing import Remat
 from jdml.compiler.costs.algorithm import Algorithm
 from jdml.compiler.costs.layout import Layout
-from jdml.compiler.costs.traced.case import Remat, TracedRun
+from jdml.compiler.costs.traced.case import TracedRun
 from jdml.compiler.costs.traced.costs import TracedCostModel
 from jdml.compiler.costs.traced.unknown_memory import find_unknown_operation
 from jdml.compiler.gradient_passes.frozen import filter_trainable

@@ -16,8 +16,7 @@ from typing import Any
 import jax
 from jax.sharding import Mesh
 
-from jdml._typing import PyTree
-from jdml.compiler.costs.traced.case import Remat
+from jdml._typing import PyTree, Remat
 from jdml.custom_step.analysis.roles import StepAnalysis
 from jdml.custom_step.arguments import FlatStep, StepTrace
 from jdml.custom_step.options import JitOptions

@@ -18,12 +18,11 @@ from jax.sharding import PartitionSpec as P
 from rich.console import Console
 
 from jdml import plan
-from jdml._typing import PyTree
+from jdml._typing import FrozenSelector, PyTree
 from jdml.communicate import codecs, compress_fsdp
 from jdml.compiler.costs.chips.device_memory import MemoryBudget, get_memory_budget
 from jdml.compiler.costs.chips.hardware import find_chip
 from jdml.compiler.costs.chips.topology import describe_bandwidth
-from jdml.compiler.gradient_passes.frozen import FrozenSelector
 from jdml.compiler.planning.budget import RETRY_SHARE
 from jdml.models import Transformer, TransformerConfig
 from jdml.models.transformer.config import Remat

@@ -22,8 +22,8 @@ from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from jdml import plan
-from jdml._typing import PyTree
-from jdml.compiler.gradient_passes.frozen import FrozenSelector, split_frozen
+from jdml._typing import FrozenSelector, PyTree
+from jdml.compiler.gradient_passes.frozen import split_frozen
 from jdml.compiler.stages.layer_assignment import LayerAssignment
 from jdml.models import Transformer, training_loss
 from jdml.models.attention import unzigzag, zigzag

@@ -16,7 +16,7 @@ from flax import nnx
 from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from jdml._typing import PyTree
+from jdml._typing import FrozenSelector, PyTree
 from jdml.compiler.costs.chips.device_memory import max_over_processes
 from jdml.compiler.costs.compiled.program import (
     DoesNotFit,
@@ -25,7 +25,6 @@ from jdml.compiler.costs.compiled.program import (
     read_memory,
 )
 from jdml.compiler.fallback import call_with_fallback
-from jdml.compiler.gradient_passes.frozen import FrozenSelector
 from jdml.models import Transformer, generate
 from jdml.recipes.job.job import Job
 from jdml.recipes.layout import DeviceLayout

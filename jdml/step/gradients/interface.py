@@ -11,9 +11,9 @@ from typing import Any, Literal, NamedTuple
 
 import jax
 
-from jdml._typing import PyTree
+from jdml._typing import Metrics, PyTree
 from jdml.communicate.wire import Stacks
-from jdml.compiler.gradient_passes.differentiation import LossWeights, Metrics
+from jdml.compiler.gradient_passes.differentiation import LossWeights
 from jdml.step.gradients.config import GradientConfig
 
 GradientForm = Literal["local", "partial", "final", "mean"]

@@ -14,6 +14,7 @@ from collections.abc import Callable
 from typing import Any, get_args
 
 import jax
+import jax.numpy as jnp
 from jax.sharding import Mesh, NamedSharding
 
 from jdml._checks import check_choice
@@ -21,6 +22,7 @@ from jdml._internals.memory_spaces import explain_mixed_memories
 from jdml._typing import PyTree
 from jdml.sharding.multihost.arrays import put_local_shards
 from jdml.sharding.platforms import memory_kinds
+from jdml.sharding.trees.host_copy import HostCopy
 from jdml.sharding.trees.optimizer import OptimizerMemory
 
 HOST = "pinned_host"
@@ -119,3 +121,10 @@ def constrain_on_device(tree: PyTree, shardings: PyTree) -> PyTree:
 
 def _is_on_host(sharding: NamedSharding | None) -> bool:
     return sharding is not None and sharding.memory_kind == HOST
+
+
+def copy_with_sharding(x: jax.Array) -> jax.Array:
+    """Copies an array with exactly the same sharding, so that the step is not recompiled."""
+    if x.sharding.memory_kind == HOST:  # on CPUs, JAX cannot copy what a step has offloaded
+        return HostCopy(x).to_array()
+    return jax.device_put(jnp.copy(x), x.sharding)

@@ -20,12 +20,11 @@ import jax
 import optax
 from jax.sharding import PartitionSpec
 
-from jdml._typing import PyTree
+from jdml._typing import Metrics, PyTree
 from jdml.communicate import Wire
 from jdml.communicate.exchange import find_ignored, has_masks
 from jdml.communicate.piggybacked_metrics import PiggybackedMetrics
 from jdml.communicate.wire import OneMessage, Stacks
-from jdml.compiler.gradient_passes.differentiation import Metrics
 from jdml.compiler.gradient_passes.frozen import filter_trainable, merge_trainable
 from jdml.sharding.trees.divisibility import entry_to_axes
 from jdml.step.workers.errors import explain_chain_errors

@@ -20,8 +20,8 @@ import jax.numpy as jnp
 from jax.extend.core import Jaxpr, JaxprEqn
 
 from jdml._internals.equations import with_results
-from jdml._typing import PyTree
-from jdml.compiler.gradient_passes.differentiation import GradientResult, LossWeights, Metrics
+from jdml._typing import Metrics, PyTree
+from jdml.compiler.gradient_passes.differentiation import GradientResult, LossWeights
 from jdml.compiler.gradient_passes.frozen import filter_trainable
 from jdml.compiler.gradient_passes.quantized_fsdp.marks import mark_p
 from jdml.sharding.batches.counts import (

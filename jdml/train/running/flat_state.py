@@ -11,7 +11,7 @@ from typing import Any
 import jax
 
 from jdml._internals.calls import with_state_as_list
-from jdml.compiler.gradient_passes.differentiation import Metrics
+from jdml._typing import Metrics
 from jdml.train.step.layers.stacked import AnyState
 
 

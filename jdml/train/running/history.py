@@ -15,8 +15,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jdml._typing import PyTree
-from jdml.compiler.gradient_passes.differentiation import Metrics
+from jdml._typing import Metrics, PyTree
 from jdml.sharding.multihost.arrays import is_key
 from jdml.sharding.trees.host_copy import HostCopy
 from jdml.train.step.diagnostics import GRAD_NORM, WORKER_GRAD_NORM

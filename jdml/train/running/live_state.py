@@ -11,8 +11,7 @@ from typing import Any
 
 import jax
 
-from jdml._typing import PyTree
-from jdml.compiler.gradient_passes.differentiation import Metrics
+from jdml._typing import Metrics, PyTree
 from jdml.runtime.deferred_signals import deferring_signals
 from jdml.runtime.exit_on_failure import DIVERGED
 from jdml.runtime.messages import all_gather

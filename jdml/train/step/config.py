@@ -12,8 +12,7 @@ from typing import Any, Literal
 import optax
 
 from jdml._checks import check_choice, check_int
-from jdml._typing import PyTree
-from jdml.compiler.gradient_passes.frozen import FrozenSelector
+from jdml._typing import FrozenSelector, PyTree
 from jdml.compiler.pipeline.pipeline import Pipeline
 from jdml.sharding.platforms import platform
 from jdml.sharding.trees.divisibility import count_shards, entry_to_axes

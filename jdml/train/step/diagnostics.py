@@ -12,8 +12,7 @@ import jax.numpy as jnp
 import optax
 from jax.sharding import PartitionSpec
 
-from jdml._typing import PyTree
-from jdml.compiler.gradient_passes.differentiation import Metrics
+from jdml._typing import Metrics, PyTree
 from jdml.sharding.trees.divisibility import count_shards
 from jdml.step.gradients.batch import constrain_on
 from jdml.step.gradients.interface import Gradients

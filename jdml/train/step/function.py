@@ -19,8 +19,8 @@ import jax.numpy as jnp
 from jax.extend.core import Jaxpr, JaxprEqn
 from jax.sharding import NamedSharding
 
-from jdml._typing import PyTree
-from jdml.compiler.gradient_passes.differentiation import LossWeights, Metrics
+from jdml._typing import Metrics, PyTree
+from jdml.compiler.gradient_passes.differentiation import LossWeights
 from jdml.compiler.gradient_passes.frozen import filter_like_trainable, unwrap_lookahead
 from jdml.compiler.passes import StepSettings, run_step_passes
 from jdml.compiler.step_passes.overlap.barriers import OverlapSettings, can_overlap

@@ -17,7 +17,8 @@ import numpy as np
 import numpy.typing as npt
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from jdml.compiler.gradient_passes.differentiation import Metrics, WorkerAxis
+from jdml._typing import Metrics
+from jdml.compiler.gradient_passes.differentiation import WorkerAxis
 from jdml.runtime import sent_bytes
 from jdml.sharding.batches.counts import split_count
 from jdml.sharding.programs.byte_counting import count_bytes_over

@@ -19,8 +19,7 @@ import optax
 from jax.sharding import Mesh
 
 from jdml._checks import check_int
-from jdml._typing import PyTree
-from jdml.compiler.gradient_passes.frozen import FrozenSelector
+from jdml._typing import FrozenSelector, PyTree
 from jdml.compiler.xla_options import check_compiler_options
 from jdml.sharding import Rules
 from jdml.sharding.mesh import Sizes, as_mesh

@@ -23,12 +23,11 @@ import numpy as np
 from jax.sharding import Mesh
 
 from jdml._internals.tracing import is_outside_of_traces
-from jdml._typing import PyTree
+from jdml._typing import Metrics, PyTree
 from jdml.aggregate.admm_monitor import WATCHED_METRICS, DivergenceMonitor, make_monitor
 from jdml.aggregate.admm_stability import has_hidden_layer
 from jdml.aggregate.description import PlacedMethod
 from jdml.compiler.gradient_passes.accumulation.split import CutReport
-from jdml.compiler.gradient_passes.differentiation import Metrics
 from jdml.compiler.step_plan import MemoryPolicy
 from jdml.compiler.xla_options import CompilerOptions
 from jdml.runtime import order

@@ -18,9 +18,8 @@ from jax.flatten_util import ravel_pytree
 from jax.sharding import PartitionSpec
 
 from jdml._internals.errors import Failure
-from jdml._typing import PyTree
+from jdml._typing import Metrics, PyTree
 from jdml.communicate.piggybacked_metrics import PiggybackedMetrics
-from jdml.compiler.gradient_passes.differentiation import Metrics
 from jdml.compiler.gradient_passes.frozen import filter_like_trainable, unwrap_lookahead
 from jdml.compiler.passes import StepSettings, run_step_passes
 from jdml.compiler.step_passes.whole_matrices.optimizer import MatrixSettings

@@ -11,7 +11,7 @@ import dataclasses
 import functools
 import math
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Protocol
 
 import jax
 import numpy as np
@@ -32,6 +32,7 @@ from jdml.sharding.multihost.arrays import is_key
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.platforms import first_device
 from jdml.step.quiet import without_warnings
+from jdml.step.state.offload import copy_with_sharding
 from jdml.step.verify.exchange_errors import ExchangeCheck, SentGradient
 from jdml.step.verify.layout import is_estimated_to_fit, refers_to_devices
 from jdml.step.verify.outcome import StepOutcome
@@ -50,19 +51,32 @@ from jdml.train.step.diagnostics import MEAN_GRADIENTS, WORKER_GRADIENTS
 from jdml.train.step.function import make_step_keys
 from jdml.train.step.train_step import Init
 from jdml.trainer.debug.reference import ChainMeans, OtherInputs, ReferenceStep, find_means
-from jdml.trainer.state.held import HeldTrainState, copy_with_sharding
-from jdml.trainer.state.trainer_state import TrainerState
+from jdml.trainer.planner import TaskPlanner
 from jdml.trainer.task.declaration import make_config
 from jdml.trainer.task.loss_call import LossExtras
+from jdml.trainer.task.model_state import Weights
 from jdml.trainer.task.task import Task
+
+
+class VerifiedState(Protocol):
+    """What the verifier reads of ``TrainerState``."""
+
+    key: jax.Array | int
+
+    @property
+    def planner(self) -> TaskPlanner: ...
+
+    def training_weights(self) -> Weights: ...
+
+    def read_train_state(self) -> TrainState | None: ...
 
 
 class TrainerUnderTest(StepUnderTest):
     """The Trainer's next step; with ``saves_memory``, the reference gets remat and chunks."""
 
-    def __init__(self, state: TrainerState, batch: PyTree, saves_memory: bool = False) -> None:
-        self._plan = state.planned_step.loss.plan
+    def __init__(self, state: VerifiedState, batch: PyTree, saves_memory: bool = False) -> None:
         planner = state.planner
+        self._plan = planner.plan
         task = planner.task
         batch = planner.step.place(batch) if jax.process_count() > 1 else batch
         self._state = state
@@ -120,7 +134,7 @@ class TrainerUnderTest(StepUnderTest):
             _name_old_values,
             [self._task if has_update else stateless],
             not_compared=[*self._describe_reference(), *filter(None, [update_note])],
-            held=_get_live_state(self._state),
+            held=self._state.read_train_state(),
             loss_scale=float(inputs.others.scale),
             has_exact_update=not means.has_codec,
         )
@@ -172,7 +186,7 @@ class TrainerUnderTest(StepUnderTest):
     ) -> Callable[[ReferenceInputs], StepOutcome]:
         """Returns the reference, whose outcome has only these arrays of the model's state."""
         task = self._task
-        loss = self._state.task.model_loss
+        loss = self._state.planner.task.model_loss
         loss_fn = functools.partial(loss.call, training=True)
         step = ReferenceStep(
             loss.structure,
@@ -221,12 +235,12 @@ class TrainerUnderTest(StepUnderTest):
     ) -> tuple[ReferenceInputs, StepOutcome]:
         """Runs one step on a copy of the state, and measures the codecs of ``means``."""
         state = self._state
-        loss = state.task.model_loss
+        loss = state.planner.task.model_loss
         params, model_state = state.training_weights()
         is_compressed = means.has_codec and self.mesh.shape[WORKERS] > 1
         reported = (MEAN_GRADIENTS, WORKER_GRADIENTS) if is_compressed else (MEAN_GRADIENTS,)
         init_state, step, specs = self._build_step(change_plan, has_update, reported)
-        live = _get_live_state(state)
+        live = state.read_train_state()
         opt_state = live.opt_state if live is not None and has_update else None
 
         def copy_state() -> TrainState:
@@ -309,11 +323,6 @@ def _without_update(task: Task) -> Task:
         local_steps=False,
     )
     return task.replace(optimizer=optimizer, options=options, has_auto_local_steps=False)
-
-
-def _get_live_state(state: TrainerState) -> TrainState | None:
-    """Returns the training state, which exists only after the first step."""
-    return state.held.live().read() if isinstance(state.held, HeldTrainState) else None
 
 
 def _name_old_values(inputs: ReferenceInputs) -> StepOutcome:

@@ -14,8 +14,7 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import NamedSharding, PartitionSpec
 
-from jdml._typing import PyTree
-from jdml.compiler.gradient_passes.differentiation import Metrics
+from jdml._typing import Metrics, PyTree
 from jdml.runtime import sent_bytes
 from jdml.sharding.programs.byte_counting import call_and_count_bytes
 from jdml.sharding.user_mesh.explicit import call_on_auto_axes

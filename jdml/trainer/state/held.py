@@ -16,19 +16,14 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
-import jax.numpy as jnp
 
-from jdml._typing import PyTree
-from jdml.compiler.fallback import call_with_fallback
-from jdml.compiler.gradient_passes.differentiation import Metrics
-from jdml.runtime.garbage import collecting_rarely
+from jdml._typing import Metrics, PyTree
 from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import ResultWarning
 from jdml.sharding.mesh import WORKERS
 from jdml.sharding.paths import leaves_with_paths, path_str
-from jdml.sharding.platforms import fast_compile_options
-from jdml.sharding.trees.host_copy import HostCopy, offload_to_host, restore_to_devices
-from jdml.step.state.offload import HOST
+from jdml.sharding.trees.host_copy import offload_to_host, restore_to_devices
+from jdml.step.state.offload import copy_with_sharding
 from jdml.train.privacy.guarantee import PrivacyGuarantee
 from jdml.train.running.history import StepHistory
 from jdml.train.running.live_state import LiveState
@@ -101,17 +96,7 @@ class HeldWeights:
         """Returns ``(params, model_state)`` on the mesh, creating them on first use."""
         if self._placed is None:
             assert self._initial is not None
-            self.planner.keep_mesh()  # With weights on it, the mesh can no longer be replaced.
-            planner = self.planner
-            # Checkpoints omit frozen weights, so these must be recreated bit for bit. Other
-            # compiler options could change them.
-            options = (
-                fast_compile_options(planner.mesh) if planner.task.options.frozen is None else None
-            )
-            with collecting_rarely():
-                specs = planner.weight_specs
-                place = functools.partial(self._initial.place, planner.mesh, specs, options)
-                params, state = call_with_fallback("Trainer", planner.mesh, place)
+            params, state = self.planner.create_weights(self._initial.place)
             self._placed = params, self.planner.task.model_loss.initial_state(params, state)
             # Release a model that was passed as JAX arrays, or its unsharded copy would stay on one
             # device.
@@ -356,10 +341,3 @@ def map_unfrozen(function: Callable[[Any], Any], weights: Weights, task: Task) -
         lambda path, x: function(x) if path_str(path) in trained else x, params
     )
     return params, jax.tree.map(function, model_state)
-
-
-def copy_with_sharding(x: jax.Array) -> jax.Array:
-    """Copies an array with exactly the same sharding, so that the step is not recompiled."""
-    if x.sharding.memory_kind == HOST:  # on CPUs, JAX cannot copy what a step has offloaded
-        return HostCopy(x).to_array()
-    return jax.device_put(jnp.copy(x), x.sharding)

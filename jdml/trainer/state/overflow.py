@@ -9,8 +9,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jdml._typing import PyTree
-from jdml.compiler.gradient_passes.differentiation import Metrics
+from jdml._typing import Metrics, PyTree
 from jdml.runtime.warn import warn, warn_once_per_job
 from jdml.runtime.warning_categories import NumericalWarning
 from jdml.step.nans import FLOAT16_ADVICE

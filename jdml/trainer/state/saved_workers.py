@@ -20,13 +20,10 @@ from jdml.compiler.reports.messages import describe_mesh
 from jdml.compiler.step_plan import Decision
 from jdml.sharding.mesh import WORKERS
 from jdml.step.losses import plan_loss
-from jdml.train.saving.reading import newest_record
 from jdml.train.saving.record import Json
 from jdml.train.saving.saved_mesh import read_saved_mesh
 from jdml.trainer.plan_messages import describe_layout
 from jdml.trainer.planner import TaskPlanner
-from jdml.trainer.state.lineage import checkpoint_folder
-from jdml.trainer.state.resumable import check_resumable
 
 
 class WorkerPlanners:
@@ -43,21 +40,16 @@ class WorkerPlanners:
         self._by_num_workers: dict[int, TaskPlanner] = {}
 
     def for_folder(
-        self, folder: Path, step: int | None, arrays: Callable[[], PyTree]
+        self, folder: Path, saved_plan: Json, step: int | None, arrays: Callable[[], PyTree]
     ) -> TaskPlanner:
         """Returns the planner for the run in a folder, or for a new run there.
 
         Args:
-          folder: The run's folder.
+          folder: The folder of the run's checkpoints.
+          saved_plan: The plan in the newest one.
           step: The checkpoint from which the run continues; None is the newest.
           arrays: Returns the Trainer's arrays, which are not deducted from the memory budget.
-
-        Raises:
-          ValueError: the run cannot resume with this task.
         """
-        record = newest_record(checkpoint_folder(folder))
-        check_resumable(self.new.task, record, folder)
-        saved_plan = record.get("plan", {})
         planner = self._choose(folder, step, saved_plan, arrays)
         planner.use_saved_plan(saved_plan)
         return planner
@@ -68,7 +60,7 @@ class WorkerPlanners:
         task = self.new.task
         if not (task.has_workers and kept_workers.plans_workers(task.options)):
             return self.new
-        sizes, num_workers = read_saved_mesh(checkpoint_folder(folder), step)
+        sizes, num_workers = read_saved_mesh(folder, step)
         plan = self.new.plan
         has_same_workers = num_workers == plan.mesh.value.shape[WORKERS]
         # Newly sharding image rows would change the shards in which gradients are compressed.

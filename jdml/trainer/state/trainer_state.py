@@ -18,8 +18,7 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import Mesh
 
-from jdml._typing import PyTree
-from jdml.compiler.gradient_passes.differentiation import Metrics
+from jdml._typing import Metrics, PyTree
 from jdml.runtime.garbage import collecting_rarely
 from jdml.runtime.messages import all_gather, run_on_rank0
 from jdml.step.planner import StepPlanner
@@ -35,6 +34,7 @@ from jdml.train.running.history import StepHistory
 from jdml.train.running.live_state import LiveState
 from jdml.train.saving.reading import newest_record
 from jdml.train.saving.residuals import ResidualPolicy
+from jdml.train.state import TrainState
 from jdml.train.step.function import UpdateFunction
 from jdml.train.step.train_step import Init
 from jdml.trainer.inference.programs import InferencePrograms
@@ -42,6 +42,7 @@ from jdml.trainer.planner import TaskPlanner
 from jdml.trainer.state import lineage, rewinding, transitions
 from jdml.trainer.state.held import HeldTrainState, HeldWeights, map_unfrozen
 from jdml.trainer.state.lineage import CheckpointLineage, checkpoint_folder
+from jdml.trainer.state.resumable import check_resumable
 from jdml.trainer.state.saved_workers import WorkerPlanners
 from jdml.trainer.task.batches import BatchReader
 from jdml.trainer.task.model_state import Weights
@@ -143,6 +144,10 @@ class TrainerState:
         held = self._held
         return held.training_weights() if isinstance(held, HeldTrainState) else held.weights()
 
+    def read_train_state(self) -> TrainState | None:
+        """Returns the training state, which exists only after the first step."""
+        return self._held.live().read() if isinstance(self._held, HeldTrainState) else None
+
     def copy_model_weights(self) -> Weights:
         """Like :meth:`copy_weights`, with a schedule-free optimizer's result despite ``ema=``."""
         self.announce_converted_model()
@@ -212,8 +217,12 @@ class TrainerState:
 
     def planner_for(self, folder: Path, step: int | None = None) -> TaskPlanner:
         """Returns the planner with which the run in a folder starts, or continues from a step."""
+        checkpoints = checkpoint_folder(folder)
+        record = newest_record(checkpoints)
+        check_resumable(self._planners.new.task, record, folder)
+        saved_plan = record.get("plan", {})
         with self._count_compile_time():
-            return self._planners.for_folder(folder, step, self._shard_arrays)
+            return self._planners.for_folder(checkpoints, saved_plan, step, self._shard_arrays)
 
     @collecting_rarely()
     def retrace_if_changed(self, retrace: Callable[[Task], Task]) -> None:

@@ -11,8 +11,8 @@ from typing import Any
 
 import jax
 
-from jdml._typing import PyTree
-from jdml.compiler.gradient_passes.frozen import FrozenSelector, split_frozen
+from jdml._typing import FrozenSelector, PyTree
+from jdml.compiler.gradient_passes.frozen import split_frozen
 from jdml.compiler.task import PureLoss
 from jdml.sharding.paths import leaves_with_paths, path_str
 

@@ -17,23 +17,23 @@ Three overlapping sets of parameters appear below:
 import dataclasses
 import functools
 from collections.abc import Callable, Collection
-from typing import Any
+from typing import Any, Protocol
 
 import jax
+import jax.numpy as jnp
 
 from jdml._checks import abridged
 from jdml._internals.errors import is_of_unbound_axis
-from jdml._typing import PyTree
+from jdml._typing import FrozenSelector, PyTree
 from jdml.compiler.drivers.loss import apply_precision_option
 from jdml.compiler.gradient_passes.fp8_scales import get_fp8_scales
-from jdml.compiler.gradient_passes.frozen import FrozenSelector, FrozenSplit, filter_trainable
+from jdml.compiler.gradient_passes.frozen import FrozenSplit, filter_trainable
 from jdml.compiler.pipeline.pipeline import Pipeline
 from jdml.sharding.mesh import WORKERS
 from jdml.sharding.paths import leaves_with_paths
 from jdml.step.workers.errors import explain_axis_errors
 from jdml.train.loss_scale import has_loss_scale
 from jdml.train.step.moving_average import MovingAverage
-from jdml.trainer.arguments import check_weights
 from jdml.trainer.options import TrainerOptions
 from jdml.trainer.task.batches import BatchReader
 from jdml.trainer.task.frozen import select_frozen, without_gradients
@@ -46,11 +46,24 @@ from jdml.trainer.task.pure_loss import ModelLoss, TracedConstantError
 from jdml.trainer.task.static_fields import trace_with_static_fields
 from jdml.trainer.task.task import Task
 from jdml.trainer.user_mesh.model_tracer import ModelTracer
-from jdml.weights.initial import InitialWeights
+from jdml.weights.model_structure import ModelStructure
+from jdml.weights.own_layout import OwnShardings
+
+
+class InitialModel(Protocol):
+    """What tracing needs of ``InitialWeights``."""
+
+    form: ModelStructure
+    shapes: tuple[PyTree, PyTree]
+
+    @property
+    def layout(self) -> OwnShardings: ...
+
+    def create_unsharded(self, reason: str) -> None: ...
 
 
 def make_task(
-    initial: InitialWeights,
+    initial: InitialModel,
     loss_fn: Callable[..., Any],
     optimizer: Any,
     reader: BatchReader,
@@ -114,7 +127,7 @@ def _trace_task(
     structure = call.structure
     frozen, tied = select_frozen(options.frozen, params, structure.shared)
     unfrozen = _freeze_all_but(params, _leaf_paths(params) - frozen).trained(params)
-    check_weights(unfrozen)
+    _check_weights(unfrozen)
     optimized = filter_trainable(unfrozen)
 
     paths = options.optimizer_paths
@@ -233,6 +246,19 @@ def describe_loss(task: Task) -> list[str]:
     if loss.call.takes_average:
         lines.append("in evaluations, loss_fn's model and ema_model are both the average")
     return lines
+
+
+def _check_weights(unfrozen: PyTree) -> None:
+    """Raises ``ValueError`` if any unfrozen parameter is complex, or if none is a float."""
+    dtypes = {path: x.dtype for path, x in leaves_with_paths(unfrozen)}
+    if paths := [path for path, x in dtypes.items() if jnp.issubdtype(x, jnp.complexfloating)]:
+        raise ValueError(
+            f"Trainer: {abridged(paths, 3)} is complex, but only real weights are trained. Keep "
+            "the real and the imaginary part as two, and join them with jax.lax.complex."
+        )
+    if not any(jnp.issubdtype(x, jnp.floating) for x in dtypes.values()):
+        named = abridged([f"{path} is {x}" for path, x in dtypes.items()], 3)
+        raise ValueError(f"Trainer: there are no floats to train ({named}); convert the weights.")
 
 
 def _leaf_paths(tree: PyTree) -> frozenset[str]:

@@ -20,6 +20,7 @@ from jax.sharding import PartitionSpec as P
 from jdml._typing import PyTree
 from jdml.compiler.pipeline.pipeline import Pipeline
 from jdml.compiler.planning.costs import TaskCosts
+from jdml.compiler.planning.joined_batches import check_no_pairing_in_loss
 from jdml.compiler.planning.mesh_search import plan_mesh
 from jdml.compiler.planning.sharding_plan import infer_param_specs
 from jdml.compiler.step_plan import Decision
@@ -35,11 +36,10 @@ from jdml.step.user_mesh import (
 )
 from jdml.trainer.options import TrainerOptions
 from jdml.trainer.task.batches import BatchReader
-from jdml.trainer.task.make import make_task
+from jdml.trainer.task.make import InitialModel, make_task
 from jdml.trainer.task.task import Task
 from jdml.trainer.user_mesh.boundary import hiding_user_mesh
 from jdml.trainer.user_mesh.model_tracer import ModelTracer
-from jdml.weights.initial import InitialWeights
 
 
 class MeshChoice(NamedTuple):
@@ -49,8 +49,11 @@ class MeshChoice(NamedTuple):
     mesh: Decision[Mesh] | None
 
 
-class MeshChooser:
+class MeshChooser[InitialT: InitialModel]:
     """Chooses the mesh for the arguments of ``Trainer``.
+
+    Args:
+      create_initial: Returns the model's initial weights, given the user's mesh as ``user``.
 
     Attributes:
       initial: The model's initial weights.
@@ -59,7 +62,7 @@ class MeshChooser:
 
     def __init__(
         self,
-        model: Any,
+        create_initial: Callable[..., InitialT],
         loss_fn: Callable[..., Any],
         optimizer: Any,
         batch: PyTree,
@@ -72,11 +75,18 @@ class MeshChooser:
         self._set_mesh = find_user_mesh(options)  # by mesh= or by jax.set_mesh
         user = self._set_mesh.value if self._set_mesh else None
         with hiding_user_mesh(user):
-            self.initial = InitialWeights(model, log, user=user)
+            self.initial = create_initial(user=user)
             self.reader = BatchReader(batch, options.host_batch, options.sample_dims, log)
 
     def choose(self) -> MeshChoice:
         """Returns the task with its mesh."""
+        task, mesh = self._choose()
+        if self.reader.is_joined and not task.loss_per_worker:
+            with hiding_user_mesh(task.tracer.user):
+                check_no_pairing_in_loss(task)
+        return MeshChoice(task, mesh)
+
+    def _choose(self) -> MeshChoice:
         options = self._options
         shardings = self.initial.layout.shardings.values()
         reason = "the weights are already on it"

@@ -14,14 +14,14 @@ import functools
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from fractions import Fraction
-from typing import Any, Literal, get_args
+from typing import Any, get_args
 
 import jax
 import optax
 from jax.sharding import NamedSharding
 
 from jdml._checks import check_choice, check_int, refuse
-from jdml._typing import PyTree
+from jdml._typing import FrozenSelector, PyTree, Remat
 from jdml.compiler.costs.algorithm import Algorithm
 from jdml.compiler.costs.chips.topology import Topology
 from jdml.compiler.costs.exchange import Transfer
@@ -45,15 +45,13 @@ from jdml.compiler.costs.traced.mixtures import LossMixtures
 from jdml.compiler.costs.traced.stages import PipelineStepCosts
 from jdml.compiler.costs.traced.step import StepCosts
 from jdml.compiler.costs.traced.unknown_memory import find_unknown_operation
-from jdml.compiler.gradient_passes.frozen import FrozenSelector, filter_trainable, split_frozen
+from jdml.compiler.gradient_passes.frozen import filter_trainable, split_frozen
 from jdml.compiler.loss_passes.remat import FractionPolicy, OthersPolicy
 from jdml.compiler.pipeline.automatic.micro_batches import choose_micro_batches
 from jdml.compiler.step_plan import describe_recomputed
 from jdml.runtime.wording import format_bytes
 from jdml.sharding.batches.samples import batch_size_gcd, resolve_sample_dims
 from jdml.sharding.paths import holds_modules
-
-Remat = Literal["auto", "none", "dots", "attention", "full"]
 
 _OTHERS_BY_REMAT: dict[Remat, OthersPolicy] = {"dots": "dots", "attention": "attention"}
 """The values of ``remat`` that give all blocks one policy, with a fraction of 0."""

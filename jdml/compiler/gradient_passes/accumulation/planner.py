@@ -17,11 +17,11 @@ from typing import Any
 
 import jax
 
-from jdml._typing import PyTree
+from jdml._typing import FrozenSelector, PyTree
 from jdml.compiler.gradient_passes.accumulation.search import LossRewrite, trace_and_split
 from jdml.compiler.gradient_passes.accumulation.split import CutReport
 from jdml.compiler.gradient_passes.differentiation import DifferentiatedLoss, LossWeights
-from jdml.compiler.gradient_passes.frozen import FrozenSelector, split_frozen
+from jdml.compiler.gradient_passes.frozen import split_frozen
 from jdml.sharding.batches.samples import resolve_sample_dims
 from jdml.tracing.call import TracedCall, trace_call
 from jdml.tracing.shared_segments import with_shared_segments
