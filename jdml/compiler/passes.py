@@ -315,7 +315,7 @@ def xla_workarounds(gradient: TracedGradient, settings: GradientSettings) -> Tra
 
 
 # Gradient accumulation splits a gradient into the body of a loop and the code around it, and runs
-# this list on each part (``jdml.step.gradients.loss_gradient``).
+# this list on each part (``jdml.step.build.gradients.loss_gradient``).
 GRADIENT_PASSES = (
     kernel_sums,
     sharding_constraints,

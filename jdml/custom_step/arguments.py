@@ -34,13 +34,13 @@ from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.user_mesh.caller import get_callers_context
 from jdml.sharding.user_mesh.roles import UserMesh
 from jdml.sharding.user_mesh.tracer import UserMeshTracer
-from jdml.step.calls.arguments import CallArguments, parameter_positions
-from jdml.step.calls.function import PureStep
-from jdml.step.calls.leaves import is_static
-from jdml.step.calls.reader import CallStructure
-from jdml.step.calls.variables import flag_nnx_params
-from jdml.step.tracebacks import hide_own_frames
-from jdml.step.user_mesh import translate_options
+from jdml.step.capture.arguments import CallArguments, parameter_positions
+from jdml.step.capture.function import PureStep
+from jdml.step.capture.leaves import is_static
+from jdml.step.capture.reader import CallStructure
+from jdml.step.capture.tracebacks import hide_own_frames
+from jdml.step.capture.user_mesh import translate_options
+from jdml.step.capture.variables import flag_nnx_params
 from jdml.tracing.forwarding import forward_unchanged
 
 

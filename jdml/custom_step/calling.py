@@ -32,11 +32,11 @@ from jdml.custom_step.stages import CompiledStep
 from jdml.custom_step.step_log import StepLog
 from jdml.runtime.watchdog import set_status
 from jdml.sharding.multihost.arrays import is_deleted
-from jdml.step.calls.arguments import CallArguments
-from jdml.step.calls.leaves import release_flax_cache, with_copied_objects
-from jdml.step.calls.parameters import check_donated
-from jdml.step.calls.reader import CallStructure
-from jdml.step.compile import CompiledProgram
+from jdml.step.capture.arguments import CallArguments
+from jdml.step.capture.leaves import release_flax_cache, with_copied_objects
+from jdml.step.capture.parameters import check_donated
+from jdml.step.capture.reader import CallStructure
+from jdml.step.search.compile import CompiledProgram
 
 if TYPE_CHECKING:  # A step imports the checkpoints only when it uses them.
     from jdml.custom_step.restoring import RestoredState

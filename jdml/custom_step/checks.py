@@ -31,12 +31,12 @@ from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import JdmlWarning, NoEffectWarning, PerformanceWarning
 from jdml.sharding.batches.samples import describe_idle_devices
 from jdml.sharding.mesh import WORKERS, get_batch_axes
-from jdml.step import unused_axes
-from jdml.step.calls.parameters import find_unknown_selectors, read_parameters
-from jdml.step.losses import count_batch_shards
-from jdml.step.program import StepProgram
-from jdml.step.state.zero import warn_of_unused_zero
-from jdml.step.user_mesh import check_same_devices, describe_new_types
+from jdml.step.build import unused_axes
+from jdml.step.build.program import StepProgram
+from jdml.step.capture.parameters import find_unknown_selectors, read_parameters
+from jdml.step.capture.user_mesh import check_same_devices, describe_new_types
+from jdml.step.layout.losses import count_batch_shards
+from jdml.step.layout.zero import warn_of_unused_zero
 from jdml.tracing.walk import walk_equations
 from jdml.train.saving.worker_states import has_worker_dim
 

@@ -35,12 +35,12 @@ from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.user_mesh.created_specs import read_created_specs
 from jdml.sharding.user_mesh.roles import UserMesh
 from jdml.sharding.user_mesh.tracer import UserMeshTracer
-from jdml.step.calls.arguments import CallArguments, join_arguments
-from jdml.step.state.refs import find_refs, to_refs
+from jdml.step.capture.arguments import CallArguments, join_arguments
+from jdml.step.capture.own_layout import find_named_shardings
+from jdml.step.capture.refs import find_refs, to_refs
 from jdml.tracing.walk import Atom
 from jdml.train.saving.worker_states import WorkerMethod, WorkerState, register_worker_state
 from jdml.weights.loading.primitive import inline_loads
-from jdml.weights.own_layout import find_named_shardings
 
 
 def flatten_state(state: Sequence[Any]) -> tuple[list[Any], Callable[..., Any]]:

@@ -26,7 +26,7 @@ from jdml.sharding.creation import create_repeated_arrays
 from jdml.sharding.mesh import WORKERS
 from jdml.sharding.multihost.arrays import put_local_shards
 from jdml.sharding.multihost.weights import local_autotuning_options, sync_across_hosts
-from jdml.step.workers.region import strip_weak_type
+from jdml.step.build.workers.region import strip_weak_type
 from jdml.tracing.dataflow import collect_inputs, find_needed_equations
 from jdml.tracing.interpret import Environment, get_constants, read_values, run_equations
 from jdml.tracing.walk import Atom, get_shape, substitute_variables

@@ -20,10 +20,10 @@ import jax
 from jdml._internals.leaf_pattern import LeafPattern
 from jdml.custom_step.runner import StepRunner
 from jdml.sharding.user_mesh.caller import get_callers_context
-from jdml.step.calls.arguments import CallArguments
-from jdml.step.calls.leaves import holds_hidden_nodes, restore_leaves
-from jdml.step.calls.reader import CallReader, CallStructure, FlatCall, TreeTemplate
-from jdml.step.calls.variables import is_variable
+from jdml.step.capture.arguments import CallArguments
+from jdml.step.capture.leaves import holds_hidden_nodes, restore_leaves
+from jdml.step.capture.reader import CallReader, CallStructure, FlatCall, TreeTemplate
+from jdml.step.capture.variables import is_variable
 
 
 class _KnownCall(NamedTuple):

@@ -22,12 +22,7 @@ from jdml._checks import refuse
 from jdml._internals.refs import discharge_refs
 from jdml._internals.tracing import is_only_staged
 from jdml._typing import PyTree
-from jdml.custom_step.gradient_call import (
-    TracedLoss,
-    gradient_p,
-    is_recording,
-    recording,
-)
+from jdml.custom_step.gradient_call import TracedLoss, gradient_p, is_recording, recording
 from jdml.custom_step.graph_mode import GraphMode, resolve_graph_mode
 from jdml.custom_step.obstacles import (
     NOT_REAL,
@@ -39,7 +34,7 @@ from jdml.custom_step.obstacles import (
 )
 from jdml.custom_step.pure_loss import CALLER, PureLoss
 from jdml.sharding.paths import leaves_with_paths
-from jdml.step.calls.leaves import release_flax_cache
+from jdml.step.capture.leaves import release_flax_cache
 from jdml.tracing.call import TracedCall, replace_leaves, trace_call
 from jdml.tracing.custom_derivatives import trace_custom_derivative
 from jdml.tracing.interpret import read_values, run_equations

@@ -44,7 +44,7 @@ from jdml.sharding.mesh import SEQ, WORKERS
 from jdml.sharding.platforms import first_device
 from jdml.sharding.trees.divisibility import count_shards
 from jdml.sharding.user_mesh.roles import UserMesh, rename_spec
-from jdml.step.losses import PlannedLoss, plan_loss
+from jdml.step.layout.losses import PlannedLoss, plan_loss
 
 _MAX_REPLICATED_SHARE = 1 / 3
 """A step without a planned loss replicates its state up to this share of a device's memory."""

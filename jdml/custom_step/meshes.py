@@ -19,7 +19,7 @@ from jdml.sharding.mesh import WORKERS
 from jdml.sharding.user_mesh.caller import replacing_callers_mesh
 from jdml.sharding.user_mesh.explicit import with_auto_axes
 from jdml.sharding.user_mesh.roles import COMMON_NAMES, UserMesh
-from jdml.step.user_mesh import find_mesh_of_arrays, find_user_mesh
+from jdml.step.capture.user_mesh import find_mesh_of_arrays, find_user_mesh
 
 
 @contextlib.contextmanager

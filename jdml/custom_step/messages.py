@@ -37,9 +37,9 @@ from jdml.custom_step.workers.finite_guards import has_agreed_guards
 from jdml.runtime.wording import counted, format_bytes
 from jdml.sharding.batches.samples import describe_idle_devices
 from jdml.sharding.mesh import WORKERS
-from jdml.step.compile import CompiledProgram
+from jdml.step.build.program import StepProgram
 from jdml.step.explain import ExplainedLoss, ExplainedStep
-from jdml.step.program import StepProgram
+from jdml.step.search.compile import CompiledProgram
 
 _NOTABLE_BYTES = 1e8
 """Avoidable copies are logged if they take at least this much memory on a device."""

@@ -3,7 +3,7 @@
 JAX finds a NaN by calling the function again without ``jit``. That would need the memory for the
 whole batch, lacks the mapped axis of ``workers=``, and hangs if only some processes see the NaN.
 Here all devices agree on whether a result is invalid. They then repeat the step for the search of
-:mod:`jdml.step.nans`, whose *tags* identify the operation that made each NaN or infinity.
+:mod:`jdml.step.call.nans`, whose *tags* identify the operation that made each NaN or infinity.
 """
 
 import functools
@@ -16,10 +16,10 @@ from jax.extend.core import JaxprEqn
 
 from jdml.custom_step.options import CALLER
 from jdml.custom_step.program import CustomFunction
-from jdml.step.nans import NanSearch, Symptom, Tags
-from jdml.step.program import StepProgram
-from jdml.step.quiet import without_nan_checks
-from jdml.step.state.offload import fetch_eagerly
+from jdml.step.build.program import StepProgram
+from jdml.step.build.quiet import without_nan_checks
+from jdml.step.call.nans import NanSearch, Symptom, Tags
+from jdml.step.layout.offload import fetch_eagerly
 from jdml.tracing.interpret import bind, evaluate
 from jdml.tracing.nan_origins import min_tag
 from jdml.tracing.walk import is_float

@@ -32,7 +32,7 @@ from jdml.sharding.batches.samples import split_batch_shapes
 from jdml.sharding.multihost.arrays import is_abstract, is_global
 from jdml.sharding.multihost.batches import global_shapes, may_be_local
 from jdml.sharding.multihost.weights import find_differing_arrays
-from jdml.step.calls.arguments import is_unbatched
+from jdml.step.capture.arguments import is_unbatched
 
 Types = list[jax.ShapeDtypeStruct]
 

@@ -19,8 +19,8 @@ from jdml._typing import PyTree
 from jdml.custom_step.options import CALLER, JitOptions
 from jdml.sharding.trees.divisibility import count_shards, fit_spec
 from jdml.sharding.user_mesh.explicit import with_auto_axes
-from jdml.step.calls.arguments import CallArguments, join_arguments
-from jdml.step.calls.function import PureStep
+from jdml.step.capture.arguments import CallArguments, join_arguments
+from jdml.step.capture.function import PureStep
 
 
 def find_pinned_mesh(options: JitOptions) -> Mesh | None:

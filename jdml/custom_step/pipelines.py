@@ -25,7 +25,7 @@ from jdml.custom_step.tasks import SiteTask
 from jdml.sharding.annotations import list_spec_axes
 from jdml.sharding.user_mesh.replay import Replay
 from jdml.sharding.user_mesh.roles import UserMesh
-from jdml.step.losses import PlannedLoss
+from jdml.step.layout.losses import PlannedLoss
 
 
 def check_no_custom_pipeline(task: SiteTask, mesh: Decision[Mesh] | None) -> None:

@@ -45,15 +45,15 @@ from jdml.custom_step.tasks import Arrays, SiteTask, as_pure_loss, group_operand
 from jdml.sharding.constrain import remove_spec_axes
 from jdml.sharding.mesh import WORKERS
 from jdml.sharding.trees.divisibility import count_shards
-from jdml.step.gradients.batch import constrain_on, shard_divisible_leaves
-from jdml.step.gradients.config import GradientConfig, get_step_axes
-from jdml.step.gradients.interface import Gradient, GradientInputs, WeightLayout
-from jdml.step.gradients.loss_gradient import LossGradient
-from jdml.step.gradients.scaled import ScaledGradient
-from jdml.step.losses import get_gradient_settings
-from jdml.step.state.zero import choose_zero_specs
-from jdml.step.workers.chain import WorkerChain
-from jdml.step.workers.region import WorkerRegion
+from jdml.step.build.gradients.batch import constrain_on, shard_divisible_leaves
+from jdml.step.build.gradients.config import GradientConfig, get_step_axes
+from jdml.step.build.gradients.interface import Gradient, GradientInputs, WeightLayout
+from jdml.step.build.gradients.loss_gradient import LossGradient
+from jdml.step.build.gradients.scaled import ScaledGradient
+from jdml.step.build.workers.chain import WorkerChain
+from jdml.step.build.workers.region import WorkerRegion
+from jdml.step.layout.losses import get_gradient_settings
+from jdml.step.layout.zero import choose_zero_specs
 from jdml.tracing.scopes import UPDATE_SCOPE
 
 Gradients = dict[int, jax.Array]

@@ -43,8 +43,8 @@ from jdml.custom_step.workers.mapping import WorkerMapping, get_mesh_of_one_work
 from jdml.sharding.mesh import WORKERS
 from jdml.sharding.multihost.batches import may_be_local
 from jdml.sharding.user_mesh.roles import UserMesh
-from jdml.step.losses import count_batch_shards
-from jdml.step.user_mesh import get_planner_mesh
+from jdml.step.capture.user_mesh import get_planner_mesh
+from jdml.step.layout.losses import count_batch_shards
 from jdml.tracing.primitives import get_primitive_name
 from jdml.tracing.walk import walk_equations
 

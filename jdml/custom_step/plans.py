@@ -55,16 +55,16 @@ from jdml.runtime.hosts import initialize
 from jdml.sharding.mesh import WORKERS
 from jdml.sharding.paths import holds_modules
 from jdml.sharding.user_mesh.roles import UserMesh
-from jdml.step.calls.arguments import CallArguments, parameter_positions
-from jdml.step.calls.leaves import list_nodes
-from jdml.step.calls.reader import CallStructure
-from jdml.step.compile import CompiledProgram
-from jdml.step.layout import StepLayout
-from jdml.step.options import OtherLayouts
-from jdml.step.planner import StepPlanner
-from jdml.step.program import StepProgram
-from jdml.step.tracebacks import with_short_tracebacks
-from jdml.step.user_mesh import get_planner_mesh
+from jdml.step.build.program import StepProgram
+from jdml.step.call.planner import StepPlanner
+from jdml.step.capture.arguments import CallArguments, parameter_positions
+from jdml.step.capture.leaves import list_nodes
+from jdml.step.capture.reader import CallStructure
+from jdml.step.capture.tracebacks import with_short_tracebacks
+from jdml.step.capture.user_mesh import get_planner_mesh
+from jdml.step.layout.step_layout import StepLayout
+from jdml.step.search.compile import CompiledProgram
+from jdml.step.search.options import OtherLayouts
 from jdml.train.saving.saved_mesh import SavedMesh
 
 _LARGE_STATE_SHARE = 1 / 3

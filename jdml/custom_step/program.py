@@ -63,9 +63,9 @@ from jdml.sharding.mesh import SEQ, WORKERS
 from jdml.sharding.trees.divisibility import count_shards
 from jdml.sharding.user_mesh.caller import choose_result_mesh
 from jdml.sharding.user_mesh.roles import UserMesh, rename_spec
-from jdml.step.gradients.config import get_step_axes
-from jdml.step.gradients.loss_gradient import LossGradient
-from jdml.step.state.offload import HOST, fetch_from_host, send_to_host
+from jdml.step.build.gradients.config import get_step_axes
+from jdml.step.build.gradients.loss_gradient import LossGradient
+from jdml.step.layout.offload import HOST, fetch_from_host, send_to_host
 from jdml.tracing.call import trace_call
 from jdml.tracing.interpret import evaluate
 from jdml.tracing.walk import get_shape

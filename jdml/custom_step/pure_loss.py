@@ -23,8 +23,8 @@ from jdml.custom_step.graph_mode import GraphMode
 from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import ResultWarning
 from jdml.sharding.paths import holds_modules, leaves_with_paths
-from jdml.step.calls.arguments import parameter_positions
-from jdml.step.calls.leaves import (
+from jdml.step.capture.arguments import parameter_positions
+from jdml.step.capture.leaves import (
     NodeTracker,
     StaticLeaf,
     hide_nodes,
@@ -34,7 +34,7 @@ from jdml.step.calls.leaves import (
     list_nodes,
     restore_leaves,
 )
-from jdml.step.calls.variables import (
+from jdml.step.capture.variables import (
     RepeatedVariables,
     VariablePlaces,
     VariableTracker,

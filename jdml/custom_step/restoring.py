@@ -15,7 +15,7 @@ from jdml.custom_step.options import JitOptions
 from jdml.custom_step.step_log import StepLog
 from jdml.runtime.hosts import initialize
 from jdml.sharding.paths import leaves_with_paths
-from jdml.step.state.refs import to_ref_values
+from jdml.step.capture.refs import to_ref_values
 from jdml.train.saving.checkpointer import Checkpointer, Restored
 from jdml.train.saving.rewinding import find_chosen_step
 from jdml.train.saving.saved_mesh import SavedMesh, read_saved_mesh

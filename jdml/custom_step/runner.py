@@ -26,11 +26,11 @@ from jdml.runtime import order
 from jdml.runtime.kept_copies import get_copies, release_copies
 from jdml.sharding.multihost.arrays import is_deleted, is_global, spans_all_processes
 from jdml.sharding.platforms import platform
-from jdml.step.calls.arguments import CallArguments
-from jdml.step.calls.donation import copy_aliased_arrays
-from jdml.step.planner import StepPlanner
-from jdml.step.program import StepProgram
-from jdml.step.state.offload import HOST, move_array
+from jdml.step.build.program import StepProgram
+from jdml.step.call.donation import copy_aliased_arrays
+from jdml.step.call.planner import StepPlanner
+from jdml.step.capture.arguments import CallArguments
+from jdml.step.layout.offload import HOST, move_array
 from jdml.train.saving.worker_states import follow_worker_state
 
 _MAX_SHARED_BYTES = 2**16

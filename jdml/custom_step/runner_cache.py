@@ -24,9 +24,9 @@ from jdml.custom_step.fast_path import FastPath, RepeatedCall
 from jdml.custom_step.options import JitOptions
 from jdml.custom_step.runner import StepRunner
 from jdml.custom_step.step_log import StepLog
-from jdml.step.calls.arguments import CallArguments
-from jdml.step.calls.reader import CallStructure
-from jdml.step.calls.variables import check_no_hijax
+from jdml.step.capture.arguments import CallArguments
+from jdml.step.capture.reader import CallStructure
+from jdml.step.capture.variables import check_no_hijax
 
 _MANY_PLANS = 5
 """The number of plans at which a message points out the recompilations."""

@@ -47,7 +47,7 @@ from jdml.sharding.rules import Rules
 from jdml.sharding.specs import specs as specs_by_rules
 from jdml.sharding.user_mesh.explicit import with_auto_axes
 from jdml.sharding.user_mesh.roles import UserMesh, rename_spec
-from jdml.step.losses import count_batch_shards
+from jdml.step.layout.losses import count_batch_shards
 
 
 def get_mesh_sharding(array: Any) -> NamedSharding | None:

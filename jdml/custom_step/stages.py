@@ -19,8 +19,8 @@ from jdml.custom_step.options import CALLER
 from jdml.custom_step.program import ProgramSignature
 from jdml.custom_step.runner import StepRunner
 from jdml.custom_step.runner_cache import RunnerMatch
-from jdml.step.calls.arguments import CallArguments
-from jdml.step.calls.leaves import release_flax_cache
+from jdml.step.capture.arguments import CallArguments
+from jdml.step.capture.leaves import release_flax_cache
 
 _ADVICE = "Lower it for these arguments, or call the step itself."
 

@@ -26,9 +26,9 @@ from jdml.custom_step.step_log import StepLog
 from jdml.custom_step.workers.state_variation import StateArray
 from jdml.sharding.mesh import WORKERS
 from jdml.sharding.user_mesh.roles import UserMesh
-from jdml.step.calls.arguments import CallArguments
-from jdml.step.planner import StepPlanner
-from jdml.step.user_mesh import get_planner_mesh
+from jdml.step.call.planner import StepPlanner
+from jdml.step.capture.arguments import CallArguments
+from jdml.step.capture.user_mesh import get_planner_mesh
 from jdml.train.saving.saved_mesh import SavedMesh
 
 

@@ -16,8 +16,8 @@ from jdml.custom_step.analysis.roles import StepAnalysis
 from jdml.custom_step.options import CALLER
 from jdml.sharding.mesh import get_batch_axes
 from jdml.sharding.trees.divisibility import log_notes
-from jdml.step.state.offload import HOST, check_memory, is_offloaded
-from jdml.step.state.zero import choose_zero_specs
+from jdml.step.layout.offload import HOST, check_memory, is_offloaded
+from jdml.step.layout.zero import choose_zero_specs
 
 
 def apply_zero(analysis: StepAnalysis, mesh: Mesh, specs: list[P]) -> list[P]:

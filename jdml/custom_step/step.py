@@ -28,11 +28,11 @@ from jdml.custom_step.stages import LoweredStep
 from jdml.custom_step.step_log import StepLog
 from jdml.custom_step.workers.consensus import WorkerConsensus
 from jdml.sharding.multihost.example_order import known_orders
-from jdml.step.calls.arguments import parameter_positions
-from jdml.step.calls.function import evaluate_shapes
-from jdml.step.calls.leaves import release_flax_cache
+from jdml.step.build.program import StepProgram
+from jdml.step.capture.arguments import parameter_positions
+from jdml.step.capture.function import evaluate_shapes
+from jdml.step.capture.leaves import release_flax_cache
 from jdml.step.explain import explain
-from jdml.step.program import StepProgram
 from jdml.step.report import Report
 from jdml.step.verify.result import Verification
 

@@ -27,9 +27,9 @@ from jdml.custom_step.tasks import list_copied_leaves, list_resident_leaves
 from jdml.runtime.plan_store import PlanStore
 from jdml.runtime.wording import format_bytes
 from jdml.sharding.mesh import WORKERS
-from jdml.step.layout import ForwardSavings, JitShardings, StepLayout
-from jdml.step.losses import count_batch_shards
-from jdml.step.roles import Roles
+from jdml.step.layout.losses import count_batch_shards
+from jdml.step.layout.roles import Roles
+from jdml.step.layout.step_layout import ForwardSavings, JitShardings, StepLayout
 
 _SMALLER_STEP = (
     "Use a smaller batch, or a mesh that shards the weights further, or large images over 'seq'"

@@ -22,7 +22,7 @@ from jdml.custom_step.analysis.roles import StepAnalysis
 from jdml.custom_step.analysis.sites import LossSite
 from jdml.custom_step.gradient_call import FlatFunction
 from jdml.custom_step.options import JitOptions
-from jdml.step.state.offload import HOST, get_share_on_device
+from jdml.step.layout.offload import HOST, get_share_on_device
 
 Arrays = list[Any]
 

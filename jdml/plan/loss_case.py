@@ -12,7 +12,7 @@ from jdml.compiler.costs.traced.case import TracedRun, get_shapes
 from jdml.compiler.passes import LossSettings, run_loss_passes
 from jdml.compiler.pipeline.automatic.loss import pipeline_layers
 from jdml.plan.compiling.run import CompilableRun
-from jdml.step.gradients.config import get_step_axes
+from jdml.step.build.gradients.config import get_step_axes
 from jdml.train import make_step
 from jdml.train.step.function import place_shapes
 

@@ -38,10 +38,10 @@ from jdml.sharding.mesh import WORKERS, get_batch_axes
 from jdml.sharding.platforms import first_device, platform
 from jdml.sharding.programs.unreadable import UnreadableProgram, describe_if_readable
 from jdml.sharding.trees.divisibility import count_shards
-from jdml.step.compile import CompiledProgram
-from jdml.step.gradients.loss_gradient import LossGradient
+from jdml.step.build.gradients.loss_gradient import LossGradient
+from jdml.step.build.workers.traffic import measure_worker_traffic
 from jdml.step.report import Report
-from jdml.step.workers.traffic import measure_worker_traffic
+from jdml.step.search.compile import CompiledProgram
 
 
 class ExplainedLoss(NamedTuple):

@@ -38,10 +38,10 @@ from jdml.sharding.programs.byte_counting import call_and_count_bytes
 from jdml.sharding.trees.divisibility import entry_to_axes
 from jdml.sharding.user_mesh.explicit import convert_axis_types, get_array_spec, on_auto_axes
 from jdml.sharding.user_mesh.explicit_fallback import ExplicitFallback
-from jdml.step.layout import StepLayout
-from jdml.step.planner import StepPlanner
-from jdml.step.program import StepProgram
-from jdml.step.roles import Roles
+from jdml.step.build.program import StepProgram
+from jdml.step.call.planner import StepPlanner
+from jdml.step.layout.roles import Roles
+from jdml.step.layout.step_layout import StepLayout
 from jdml.train.held_out import (
     HeldOutBatch,
     SampleDim,

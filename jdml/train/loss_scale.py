@@ -27,7 +27,7 @@ from jdml._checks import check_int, check_number, refuse
 from jdml._typing import PyTree
 from jdml.communicate.branch import choose, first_branch
 from jdml.communicate.wire import mark_varying
-from jdml.step.gradients.scaled import INITIAL_SCALE, unscale
+from jdml.step.build.gradients.scaled import INITIAL_SCALE, unscale
 
 BRANCH = "finite"
 

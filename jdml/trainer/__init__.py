@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 from jdml._on_demand import import_on_demand
 
 if TYPE_CHECKING:
-    from jdml.step.nans import NanReport
+    from jdml.step.call.nans import NanReport
     from jdml.step.report import LosingCandidate, MemoryUse, Report
     from jdml.step.verify.result import Verification
     from jdml.trainer.trainer import Trainer

@@ -36,8 +36,8 @@ from jdml.sharding.trees.optimizer import OptimizerMemory, ZeroStage
 from jdml.sharding.user_mesh.caller import call_in_callers_mesh
 from jdml.sharding.user_mesh.explicit import get_array_spec
 from jdml.sharding.user_mesh.roles import AxisRoles, UserMesh
+from jdml.step.call.nans import NanReport
 from jdml.step.explain import explain
-from jdml.step.nans import NanReport
 from jdml.step.report import Report
 from jdml.step.verify.result import Verification
 from jdml.step.verify.verifier import Verifier
@@ -49,26 +49,26 @@ from jdml.train.running.settings import RunKeywords
 from jdml.train.running.sources import is_list
 from jdml.train.saving.folder import absolute
 from jdml.train.saving.reading import retry_if_removed
+from jdml.train.task.batches import unwrap_batch
+from jdml.train.task.make import retrace_task
+from jdml.train.task.options import OptimizerPaths, TrainerOptions
+from jdml.train.task.plan_messages import describe_for_report, describe_one_message
+from jdml.train.task.planner import TaskPlanner
+from jdml.train.task.user_mesh.boundary import MeshBoundary, hiding_user_mesh
+from jdml.train.task.user_mesh.choice import MeshChooser
+from jdml.train.task.verify import TrainerUnderTest
 from jdml.trainer import arguments
-from jdml.trainer.debug.nans import find_nan
-from jdml.trainer.debug.verify import TrainerUnderTest
 from jdml.trainer.fit import stopped
 from jdml.trainer.fit.epochs import compute_run_length
 from jdml.trainer.fit.fit_run import FitRun
 from jdml.trainer.fit.loss_plot import plot_losses
 from jdml.trainer.fit.private_runs import check_enforce_budget
 from jdml.trainer.fit.request import FitRequest
-from jdml.trainer.options import OptimizerPaths, TrainerOptions
+from jdml.trainer.nans import find_nan
 from jdml.trainer.persistent_cache import use_default_cache
-from jdml.trainer.plan_messages import describe_for_report, describe_one_message
-from jdml.trainer.planner import TaskPlanner
 from jdml.trainer.state.held import HeldTrainState, HeldWeights
 from jdml.trainer.state.overflow import warn_of_overflow
 from jdml.trainer.state.trainer_state import TrainerState
-from jdml.trainer.task.batches import unwrap_batch
-from jdml.trainer.task.make import retrace_task
-from jdml.trainer.user_mesh.boundary import MeshBoundary, hiding_user_mesh
-from jdml.trainer.user_mesh.choice import MeshChooser
 from jdml.weights.exporting.options import ExportOptions, as_destination
 from jdml.weights.grouping import Split, Stack
 from jdml.weights.initial import InitialWeights

@@ -19,7 +19,7 @@ from jdml.communicate import (
 from jdml.communicate.codecs import int4, int8, one_bit
 from jdml.communicate.transport import gather_rows, permute, scatter_rows, scatter_to_others
 from jdml.sharding import collectives, make_mesh
-from jdml.step.gradients.worker_weighting import average_worker_metrics
+from jdml.step.build.gradients.worker_weighting import average_worker_metrics
 
 
 @pytest.fixture

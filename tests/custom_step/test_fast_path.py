@@ -23,8 +23,8 @@ import jdml
 from jdml._internals.leaf_pattern import LeafPattern
 from jdml.aggregate import average_params
 from jdml.custom_step.arguments import flatten_call
-from jdml.step.calls.arguments import CallArguments
-from jdml.step.calls.reader import CallReader
+from jdml.step.capture.arguments import CallArguments
+from jdml.step.capture.reader import CallReader
 from tests.custom_step import worker_programs
 from tests.custom_step.changed_calls import (
     CHANGES,

@@ -25,9 +25,9 @@ from jdml.step.verify.outcome import StepOutcome, compute_distances, relative_er
 from jdml.step.verify.step_under_test import ReferenceInputs, without_codecs
 from jdml.train.step.diagnostics import MEAN_GRADIENTS
 from jdml.train.step.function import place_shapes
-from jdml.trainer.debug import verify as trainer_verify
-from jdml.trainer.debug.reference import OtherInputs
-from jdml.trainer.task.loss_call import LossExtras
+from jdml.train.task import verify as trainer_verify
+from jdml.train.task.loss_call import LossExtras
+from jdml.train.task.reference import OtherInputs
 
 pytestmark = pytest.mark.slow
 

@@ -10,7 +10,7 @@ import pytest
 
 from jdml.aggregate import mean_gradients
 from jdml.sharding import make_mesh
-from jdml.step.gradients.worker_map import _log_fallback
+from jdml.step.build.gradients.worker_map import _log_fallback
 from jdml.train import make_step
 from tests.support.sharded import assert_step_split
 

@@ -1,6 +1,6 @@
 """What a ``Trainer`` has decided, as data."""
 
-from jdml.step.stored_plans import identify_step
+from jdml.step.search.stored_plans import identify_step
 
 
 def plan_of(trainer):

@@ -18,7 +18,7 @@ from jdml.models import Transformer, TransformerConfig, training_loss
 from jdml.partition.pipeline import pipeline
 from jdml.sharding import bytes_per_axis, collectives, presets
 from jdml.train import Privacy
-from jdml.trainer.task.per_worker_loss import PerWorkerLossReason
+from jdml.train.task.per_worker_loss import PerWorkerLossReason
 from tests.support.sharded import assert_trainer_split
 from tests.trainer.programs import (
     CONTRASTIVE,

@@ -25,7 +25,7 @@ from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.rules import Rules
 from jdml.sharding.specs import holds_optimizer
 from jdml.sharding.user_mesh.explicit import with_auto_axes
-from jdml.step.calls.arguments import is_unbatched
+from jdml.step.capture.arguments import is_unbatched
 
 _log = logging.getLogger("jdml.sharding")
 

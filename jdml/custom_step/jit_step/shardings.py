@@ -41,7 +41,7 @@ from jdml.sharding.specs import specs as specs_by_rules
 from jdml.sharding.trees.divisibility import Note, fit_spec, log_notes
 from jdml.sharding.trees.state_specs import extend_specs_to_arguments
 from jdml.sharding.user_mesh.caller import get_callers_context
-from jdml.step.calls.function import number_leaves
+from jdml.step.capture.function import number_leaves
 
 _log = logging.getLogger("jdml.sharding")
 

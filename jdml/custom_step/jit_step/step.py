@@ -45,12 +45,12 @@ from jdml.sharding.rules import Axis, Rules
 from jdml.sharding.trees.divisibility import entry_to_axes
 from jdml.sharding.user_mesh.explicit import with_auto_axes
 from jdml.sharding.user_mesh.roles import UserMesh
-from jdml.step.calls.arguments import CallArguments
-from jdml.step.calls.reader import CallStructure
-from jdml.step.planner import StepPlanner
-from jdml.step.program import StepProgram
-from jdml.step.tracebacks import with_short_tracebacks
-from jdml.step.unused_axes import warn_of_unused_axes
+from jdml.step.build.program import StepProgram
+from jdml.step.build.unused_axes import warn_of_unused_axes
+from jdml.step.call.planner import StepPlanner
+from jdml.step.capture.arguments import CallArguments
+from jdml.step.capture.reader import CallStructure
+from jdml.step.capture.tracebacks import with_short_tracebacks
 from jdml.tracing.walk import walk_equations
 
 _log = logging.getLogger("jdml.sharding")

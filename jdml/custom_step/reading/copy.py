@@ -29,7 +29,7 @@ from jdml.custom_step.analysis.roles import StepAnalysis
 from jdml.sharding.mesh import get_batch_axes
 from jdml.sharding.platforms import platform
 from jdml.sharding.trees.divisibility import count_shards, entry_to_axes
-from jdml.step.quiet import without_nan_checks
+from jdml.step.build.quiet import without_nan_checks
 
 
 def separate_weight_work(

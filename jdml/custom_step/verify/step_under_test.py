@@ -25,8 +25,8 @@ from jdml.custom_step.verify.reference import PlainStep, list_leaves
 from jdml.custom_step.verify.tapped_program import TappedProgram
 from jdml.custom_step.verify.taps import Taps, select
 from jdml.sharding.mesh import WORKERS
-from jdml.step.program import StepProgram
-from jdml.step.quiet import without_warnings
+from jdml.step.build.program import StepProgram
+from jdml.step.build.quiet import without_warnings
 from jdml.step.verify.exchange_errors import (
     ExchangeCheck,
     GradientKey,

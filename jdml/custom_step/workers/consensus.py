@@ -28,8 +28,8 @@ from jdml.custom_step.workers.state_variation import get_state_array
 from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import ResultWarning
 from jdml.sharding.mesh import WORKERS
-from jdml.step.calls.leaves import list_nodes
-from jdml.step.state.offload import fetch_from_host
+from jdml.step.capture.leaves import list_nodes
+from jdml.step.layout.offload import fetch_from_host
 from jdml.train.saving.leaves import is_below
 from jdml.train.saving.worker_states import WorkerMethod
 from jdml.train.step.consensus import average_copies, rounded_mean

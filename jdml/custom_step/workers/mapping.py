@@ -27,7 +27,7 @@ from jdml.sharding.batches.samples import sample_spec
 from jdml.sharding.constrain import remove_spec_axes
 from jdml.sharding.mesh import WORKERS
 from jdml.sharding.trees.divisibility import count_shards, entry_to_axes
-from jdml.step.workers.region import WorkerRegion
+from jdml.step.build.workers.region import WorkerRegion
 from jdml.tracing.dataflow import NO_LABELS
 from jdml.tracing.origins import find_dependent_results
 

@@ -25,7 +25,7 @@ from jdml.custom_step.workers.step_slices import (
 from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import NoEffectWarning
 from jdml.sharding.mesh import WORKERS
-from jdml.step.workers.chain_order import check_order
+from jdml.step.build.workers.chain_order import check_order
 
 
 def check_methods(signature: ProgramSignature, initialized: Sequence[PlacedMethod]) -> set[int]:
@@ -33,7 +33,7 @@ def check_methods(signature: ProgramSignature, initialized: Sequence[PlacedMetho
 
     Returns:
       The indices of the parameters for which the step overrides a method's result, for example by a
-      projection; see ``jdml.step.workers.result_flow``.
+      projection; see ``jdml.step.build.workers.result_flow``.
     """
     with recording_updates() as called_methods:
         overridden = check_step_order(signature)

@@ -45,7 +45,7 @@ from jdml.custom_step.program import ProgramSignature
 from jdml.custom_step.workers.loss_collectives import trace_with_mean_methods
 from jdml.custom_step.workers.shared_loss import SharedLoss
 from jdml.sharding.mesh import WORKERS
-from jdml.step.gradients.objective import PER_PART_ADVICE
+from jdml.step.build.gradients.objective import PER_PART_ADVICE
 from jdml.tracing.dataflow import Labels
 from jdml.tracing.primitives import CONTROL_FLOW, get_op_kind, get_primitive_name
 from jdml.tracing.walk import get_shape

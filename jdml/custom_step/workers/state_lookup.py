@@ -18,7 +18,7 @@ from jdml.custom_step.workers.state_variation import StateArray, get_state_array
 from jdml.sharding.mesh import WORKERS
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.user_mesh.roles import UserMesh
-from jdml.step.calls.arguments import CallArguments, join_arguments
+from jdml.step.capture.arguments import CallArguments, join_arguments
 from jdml.train.saving.worker_states import find_worker_state
 
 

@@ -37,7 +37,7 @@ from jdml.plan.decoder.sharding import (
 from jdml.plan.decoder.step import ChipStep
 from jdml.sharding import specs
 from jdml.sharding.mesh import get_batch_axes
-from jdml.step.gradients.config import get_step_axes
+from jdml.step.build.gradients.config import get_step_axes
 from jdml.train import make_step
 
 

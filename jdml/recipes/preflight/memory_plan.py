@@ -26,7 +26,7 @@ from jdml.recipes.job.options import JobOptions
 from jdml.recipes.layout.layout import DecoderPolicy, DeviceLayout
 from jdml.recipes.preflight.memory import MemoryProfile
 from jdml.recipes.resolve.resolver import with_values
-from jdml.trainer.options import TrainerOptions
+from jdml.train.task.options import TrainerOptions
 
 TRUSTED_SHARE = 0.5
 """An estimate up to this fraction of the usable memory is trusted without compiling."""

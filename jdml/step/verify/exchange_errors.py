@@ -35,10 +35,10 @@ from jdml.sharding.mesh import WORKERS
 from jdml.sharding.multihost.arrays import to_host
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.user_mesh.explicit import convert_axis_types
+from jdml.step.build.workers.chain import WireSpecs
+from jdml.step.build.workers.region import WorkerRegion
 from jdml.step.verify.outcome import Gradients
 from jdml.step.verify.result import ExchangeError
-from jdml.step.workers.chain import WireSpecs
-from jdml.step.workers.region import WorkerRegion
 
 _NUM_RANDOM_ENTRIES = 2**14
 """The length of the random gradients, which gives the usual error to within a few percent."""

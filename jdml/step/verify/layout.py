@@ -35,7 +35,7 @@ from jdml.sharding.mesh import WORKERS, get_batch_axes
 from jdml.sharding.multihost.arrays import is_key, put_local_shards
 from jdml.sharding.trees.divisibility import fit_spec
 from jdml.sharding.trees.host_copy import HostCopy
-from jdml.step.state.offload import HOST
+from jdml.step.layout.offload import HOST
 from jdml.step.verify.step_under_test import StepRun, StepUnderTest
 
 _SpecsByShape = dict[tuple[int, ...], P]

@@ -21,7 +21,7 @@ import jax
 from jdml._typing import PyTree
 from jdml.compiler.costs.chips.device_memory import MARGIN, MemoryBudget, count_other_array_bytes
 from jdml.compiler.costs.compiled.program import count_device_bytes, measure_memory
-from jdml.step.state.offload import HOST
+from jdml.step.layout.offload import HOST
 from jdml.step.verify.layout import iter_layouts
 from jdml.step.verify.reference import ReferenceProgram
 from jdml.step.verify.step_under_test import ComparisonTooLargeError, StepRun, StepUnderTest

@@ -33,7 +33,7 @@ from jdml.sharding.batches.samples import batch_size_gcd, resolve_sample_dims
 from jdml.sharding.mesh import WORKERS, get_batch_axes
 from jdml.sharding.platforms import platform
 from jdml.sharding.trees.divisibility import count_shards
-from jdml.step.quiet import without_nan_checks, without_warnings
+from jdml.step.build.quiet import without_nan_checks, without_warnings
 from jdml.step.verify.comparison import Comparison
 from jdml.step.verify.exact_matmuls import settle_with_exact_matmuls
 from jdml.step.verify.exchange_errors import ExchangeCheck

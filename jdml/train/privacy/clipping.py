@@ -30,7 +30,7 @@ from jdml.sharding.batches.counts import (
     split_count,
     with_count,
 )
-from jdml.step.gradients.interface import Gradients
+from jdml.step.build.gradients.interface import Gradients
 from jdml.tracing.dim_links import get_aligned_dims
 from jdml.tracing.primitives import OpKind, get_named_axes, get_op_kind
 from jdml.tracing.walk import Atom, get_aval, get_shape, get_size, walk_equations

@@ -26,11 +26,11 @@ from jdml.compiler.gradient_passes.differentiation import (
 from jdml.compiler.gradient_passes.frozen import filter_trainable
 from jdml.sharding.batches.samples import resolve_sample_dims
 from jdml.sharding.trees.divisibility import count_shards, entry_to_axes
-from jdml.step.gradients.batch import check_batch, constrain_on
-from jdml.step.gradients.config import GradientConfig
-from jdml.step.gradients.interface import Gradient, GradientInputs, Gradients, WeightLayout
-from jdml.step.gradients.loss_gradient import LossGradient
-from jdml.step.gradients.worker_map import run_on_workers
+from jdml.step.build.gradients.batch import check_batch, constrain_on
+from jdml.step.build.gradients.config import GradientConfig
+from jdml.step.build.gradients.interface import Gradient, GradientInputs, Gradients, WeightLayout
+from jdml.step.build.gradients.loss_gradient import LossGradient
+from jdml.step.build.gradients.worker_map import run_on_workers
 from jdml.train.privacy.clipping import make_clipped_sum
 from jdml.train.privacy.sampler import PoissonSample
 from jdml.train.privacy.secret import normal_noise

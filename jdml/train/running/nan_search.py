@@ -9,7 +9,7 @@ import jax
 from jdml._typing import PyTree
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.user_mesh.explicit import on_auto_axes
-from jdml.step.nans import NanReport, NanSearch, Symptom, Tags
+from jdml.step.call.nans import NanReport, NanSearch, Symptom, Tags
 from jdml.train.state import TrainState
 from jdml.train.step.function import UpdateFunction
 from jdml.train.step.train_step import TrainStep

@@ -30,8 +30,8 @@ from jdml.sharding.programs.unreadable import (
     skipped_if_unreadable,
 )
 from jdml.sharding.user_mesh.explicit import call_on_auto_axes, convert_axis_types
-from jdml.step.planner import StepPlanner
-from jdml.step.program import StepProgram
+from jdml.step.build.program import StepProgram
+from jdml.step.call.planner import StepPlanner
 from jdml.train.loss_scale import DynamicLossScaleState
 from jdml.train.monitor.progress import log_if_slow
 from jdml.train.monitor.step_traffic import StepTraffic

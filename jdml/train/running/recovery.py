@@ -18,8 +18,8 @@ from jdml.runtime.messages import all_gather
 from jdml.runtime.optimizing import SWITCH, is_optimizing
 from jdml.sharding.multihost.arrays import is_whole_on_cpu
 from jdml.sharding.paths import drop_paths, leaves_with_paths
-from jdml.step.nans import FLOAT16_ADVICE
-from jdml.step.state.offload import HOST
+from jdml.step.call.nans import FLOAT16_ADVICE
+from jdml.step.layout.offload import HOST
 from jdml.train.running.live_state import LiveState
 from jdml.train.saving import residuals
 from jdml.train.saving.checkpointer import Checkpointer

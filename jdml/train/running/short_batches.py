@@ -28,7 +28,7 @@ from jdml.compiler.stages.staged_loss import StagedLoss
 from jdml.runtime.exit_on_failure import JobError
 from jdml.sharding.batches.samples import resolve_sample_dims
 from jdml.sharding.trees.divisibility import count_shards, entry_to_axes
-from jdml.step.gradients.objective import make_plain_loss
+from jdml.step.build.gradients.objective import make_plain_loss
 from jdml.train.running.batch_sizes import get_sizes
 from jdml.train.step.train_step import TrainStep
 

@@ -13,7 +13,7 @@ from typing import Any
 
 from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import NumericalWarning
-from jdml.step.nans import FLOAT16_ADVICE
+from jdml.step.call.nans import FLOAT16_ADVICE
 from jdml.train.step.make import TrainStep
 
 MAX_SKIPPED = 100

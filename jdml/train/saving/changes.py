@@ -21,7 +21,7 @@ from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import CheckpointWarning
 from jdml.sharding.multihost.arrays import put_local_shards, to_host
 from jdml.sharding.paths import leaves_with_paths
-from jdml.step.state.offload import fetch_eagerly
+from jdml.step.layout.offload import fetch_eagerly
 from jdml.train.saving import chain, change_messages, leaves
 from jdml.train.saving.conversion import CheckpointMismatch
 from jdml.train.saving.inputs import ScriptInputs

@@ -15,8 +15,8 @@ from jdml._typing import PyTree
 from jdml.aggregate.description import Resume
 from jdml.communicate import Wire
 from jdml.sharding.paths import leaves_with_paths
-from jdml.step.state.offload import fetch_eagerly
-from jdml.step.workers.region import WorkerRegion, find_per_worker_leaves
+from jdml.step.build.workers.region import WorkerRegion, find_per_worker_leaves
+from jdml.step.layout.offload import fetch_eagerly
 from jdml.train.saving.worker_states import WorkerMethod, WorkerState
 
 Arrays = dict[str, jax.Array]

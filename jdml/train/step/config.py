@@ -17,8 +17,8 @@ from jdml.compiler.pipeline.pipeline import Pipeline
 from jdml.sharding.platforms import platform
 from jdml.sharding.trees.divisibility import count_shards, entry_to_axes
 from jdml.sharding.trees.optimizer import OptimizerMemory, ZeroStage
-from jdml.step.gradients.config import GradientConfig
-from jdml.step.state.offload import check_memory
+from jdml.step.build.gradients.config import GradientConfig
+from jdml.step.layout.offload import check_memory
 from jdml.train.privacy.settings import Privacy
 from jdml.train.step.validate import check_axes, reject_local_steps
 

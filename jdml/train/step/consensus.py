@@ -21,7 +21,7 @@ from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.programs.byte_counting import call_and_count_bytes
 from jdml.sharding.trees.divisibility import count_shards, entry_to_axes
 from jdml.sharding.user_mesh.explicit import call_on_auto_axes
-from jdml.step.workers.region import WorkerRegion
+from jdml.step.build.workers.region import WorkerRegion
 from jdml.train.state import TrainState
 from jdml.train.step.step_number import with_step_number
 

@@ -14,9 +14,9 @@ from jax.sharding import PartitionSpec
 
 from jdml._typing import Metrics, PyTree
 from jdml.sharding.trees.divisibility import count_shards
-from jdml.step.gradients.batch import constrain_on
-from jdml.step.gradients.interface import Gradients
-from jdml.step.workers.chain import get_chain_metrics
+from jdml.step.build.gradients.batch import constrain_on
+from jdml.step.build.gradients.interface import Gradients
+from jdml.step.build.workers.chain import get_chain_metrics
 from jdml.train.step.config import StepConfig
 from jdml.train.step.consensus import mean_over_dim_0
 from jdml.train.step.state_roles import StateShardings

@@ -2,7 +2,7 @@
 
 ``UpdateFunction.step`` takes a gradient, runs the Optax chain, and assembles the new state. How the
 gradient is computed, such as per worker or with privacy, is up to its kind
-(``jdml.step.gradients``).
+(``jdml.step.build.gradients``).
 
 A *worker* is one data-parallel replica. Leaves that differ between workers have a leading *worker
 dim*, and trees of *flags* mark them with True. With *local steps*, workers communicate only inside
@@ -35,17 +35,17 @@ from jdml.sharding.batches.counts import multiply_by_weight, split_count
 from jdml.sharding.batches.samples import make_batch_spec, resolve_sample_dims
 from jdml.sharding.operations.gathered import warn_of_unused_codec
 from jdml.sharding.user_mesh.roles import UserMesh
-from jdml.step.gradients.in_backward import InBackwardGradient, OptimizerLayout
-from jdml.step.gradients.interface import GradientInputs, Gradients, WeightLayout
-from jdml.step.gradients.loss_gradient import LossGradient
-from jdml.step.gradients.per_worker import WorkerGradient
-from jdml.step.gradients.running_totals import add_increments
-from jdml.step.gradients.worker_map import split_step_key, use_worker_rules
-from jdml.step.layout import JitShardings, StepLayout
-from jdml.step.roles import Roles
-from jdml.step.state.offload import constrain_on_device, fetch_from_host, send_to_host
-from jdml.step.unused_axes import warn_of_unused_axes
-from jdml.step.workers.region import strip_weak_type
+from jdml.step.build.gradients.in_backward import InBackwardGradient, OptimizerLayout
+from jdml.step.build.gradients.interface import GradientInputs, Gradients, WeightLayout
+from jdml.step.build.gradients.loss_gradient import LossGradient
+from jdml.step.build.gradients.per_worker import WorkerGradient
+from jdml.step.build.gradients.running_totals import add_increments
+from jdml.step.build.gradients.worker_map import split_step_key, use_worker_rules
+from jdml.step.build.unused_axes import warn_of_unused_axes
+from jdml.step.build.workers.region import strip_weak_type
+from jdml.step.layout.offload import constrain_on_device, fetch_from_host, send_to_host
+from jdml.step.layout.roles import Roles
+from jdml.step.layout.step_layout import JitShardings, StepLayout
 from jdml.tracing.scopes import UPDATE_SCOPE
 from jdml.tracing.walk import get_name_stack, walk_equations
 from jdml.train.loss_scale import all_finite, check_float16

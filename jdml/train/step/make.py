@@ -3,7 +3,7 @@
 A *worker* is one position on the worker mesh axis, that is, one data-parallel replica.
 
 1. All workers compute ``value_and_grad(loss)`` in parallel
-   (``jdml.step.gradients.worker_map``). The other mesh axes stay automatic.
+   (``jdml.step.build.gradients.worker_map``). The other mesh axes stay automatic.
 2. The chain's ``update`` runs in a ``shard_map`` that is manual over the worker axis only, or
    over all axes if each worker is a single device.
 3. Collectives run in a nested region that is manual over the other axes
@@ -25,7 +25,7 @@ from jdml.sharding import Rules
 from jdml.sharding.mesh import Sizes, as_mesh
 from jdml.sharding.multihost.batches import HostBatch
 from jdml.sharding.trees.optimizer import OptimizerMemory, ZeroStage
-from jdml.step.gradients.config import WorkerMapping
+from jdml.step.build.gradients.config import WorkerMapping
 from jdml.train.privacy.settings import Privacy
 from jdml.train.step.config import StepConfig
 from jdml.train.step.train_step import Init as Init

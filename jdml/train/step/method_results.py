@@ -15,7 +15,7 @@ from jax.sharding import NamedSharding, PartitionSpec
 from jdml._typing import PyTree
 from jdml.aggregate.description import result_trees
 from jdml.sharding.paths import leaves_with_paths
-from jdml.step.state.offload import fetch_from_host
+from jdml.step.layout.offload import fetch_from_host
 from jdml.train.saving.inputs import PreparedStep
 from jdml.train.saving.method_records import find_worker_weights
 from jdml.train.saving.worker_states import describe_step

@@ -15,7 +15,7 @@ from jax.extend.core import JaxprEqn
 from jdml._typing import PyTree
 from jdml.aggregate.mean_gradients import mean_gradients
 from jdml.compiler.gradient_passes.frozen import filter_trainable, unwrap_lookahead
-from jdml.step.workers.chain import WorkerChain
+from jdml.step.build.workers.chain import WorkerChain
 from jdml.tracing.primitives import OpKind, get_named_axes, get_op_kind
 from jdml.tracing.walk import get_name_stack, walk_equations
 from jdml.train.loss_scale import AGREEMENT_SCOPE

@@ -25,7 +25,7 @@ from jdml._typing import PyTree
 from jdml.migrations.checkpoints import infer_frozen_by_chain
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.programs.byte_counting import call_and_count_bytes
-from jdml.step.state.offload import fetch_from_host
+from jdml.step.layout.offload import fetch_from_host
 from jdml.train.saving.inputs import get_per_worker_paths
 from jdml.train.saving.record import Json
 from jdml.train.state import TrainState

@@ -10,7 +10,7 @@ import jax
 import jax.numpy as jnp
 
 from jdml._typing import PyTree
-from jdml.step.gradients.interface import Gradients
+from jdml.step.build.gradients.interface import Gradients
 from jdml.train.loss_scale import all_finite
 from jdml.train.state import TrainState
 

@@ -26,11 +26,11 @@ from jdml.sharding.trees.divisibility import count_shards, entry_to_axes, fit_sp
 from jdml.sharding.trees.large_state import choose_large_state_specs
 from jdml.sharding.trees.state_specs import extend_specs_to_copies
 from jdml.sharding.user_mesh.explicit import get_array_spec
-from jdml.step.state.offload import HOST, with_host_memory
-from jdml.step.state.zero import choose_zero_specs
-from jdml.step.workers.chain import WireSpecs, get_chain_metrics
-from jdml.step.workers.errors import explain_chain_errors
-from jdml.step.workers.region import stack_shapes
+from jdml.step.build.workers.chain import WireSpecs, get_chain_metrics
+from jdml.step.build.workers.errors import explain_chain_errors
+from jdml.step.build.workers.region import stack_shapes
+from jdml.step.layout.offload import HOST, with_host_memory
+from jdml.step.layout.zero import choose_zero_specs
 from jdml.train.loss_scale import DynamicLossScaleState, check_outermost
 from jdml.train.state import TrainState
 from jdml.train.step import validate

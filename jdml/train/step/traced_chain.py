@@ -32,10 +32,10 @@ from jdml.compiler.gradient_passes.frozen import (
 )
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.trees.divisibility import count_shards, entry_to_axes
-from jdml.step.gradients.worker_weighting import LockstepWorkers
-from jdml.step.workers.chain import WireSpecs, WorkerChain
-from jdml.step.workers.chain_order import check_order
-from jdml.step.workers.region import find_per_worker_leaves
+from jdml.step.build.gradients.worker_weighting import LockstepWorkers
+from jdml.step.build.workers.chain import WireSpecs, WorkerChain
+from jdml.step.build.workers.chain_order import check_order
+from jdml.step.build.workers.region import find_per_worker_leaves
 from jdml.tracing.origins import find_dependent_results
 from jdml.train.step import schedule_free
 from jdml.train.step.config import StepConfig

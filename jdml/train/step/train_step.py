@@ -42,9 +42,9 @@ from jdml.sharding.multihost.weights import check_same_on_hosts, sync_across_hos
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.platforms import platform
 from jdml.sharding.user_mesh.explicit import has_explicit_axes, on_auto_axes, restore_axis_types
-from jdml.step.calls.donation import check_not_deleted
-from jdml.step.planner import StepPlanner
-from jdml.step.program import StepProgram
+from jdml.step.build.program import StepProgram
+from jdml.step.call.donation import check_not_deleted
+from jdml.step.call.planner import StepPlanner
 from jdml.train.privacy.budget import PrivacyBudget
 from jdml.train.privacy.counters import before_step, mark_counter
 from jdml.train.privacy.draws import use_draws

@@ -24,9 +24,9 @@ from jdml.compiler.gradient_passes.frozen import filter_like_trainable, unwrap_l
 from jdml.compiler.passes import StepSettings, run_step_passes
 from jdml.compiler.step_passes.whole_matrices.optimizer import MatrixSettings
 from jdml.sharding.batches.counts import split_count, with_count
-from jdml.step.gradients.batch import constrain_on
-from jdml.step.gradients.interface import Gradients
-from jdml.step.gradients.worker_weighting import average_worker_metrics
+from jdml.step.build.gradients.batch import constrain_on
+from jdml.step.build.gradients.interface import Gradients
+from jdml.step.build.gradients.worker_weighting import average_worker_metrics
 from jdml.tracing.scopes import UPDATE_SCOPE
 from jdml.train.privacy.settings import reject_unsupported
 from jdml.train.state import TrainState

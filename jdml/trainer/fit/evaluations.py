@@ -13,7 +13,7 @@ from flax.traverse_util import flatten_dict
 
 from jdml._typing import PyTree
 from jdml.sharding.multihost.arrays import is_global, to_host
-from jdml.trainer.inference.evaluation import ValidationSet
+from jdml.train.task.inference.evaluation import ValidationSet
 from jdml.trainer.state.overflow import warn_of_overflow
 from jdml.trainer.state.trainer_state import TrainerState
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import jax
 
-from jdml.step.nans import FLOAT16_ADVICE
+from jdml.step.call.nans import FLOAT16_ADVICE
 from jdml.train import Checkpointer, NotFiniteError, RunResult, Step
 from jdml.train.privacy.guarantee import PrivacyGuarantee, inherit_guarantee
 from jdml.train.privacy.ledger import RunFolders
@@ -24,10 +24,10 @@ from jdml.train.running.live_state import LiveState
 from jdml.train.running.loaders import ResumableLoader
 from jdml.train.running.result import replace_fields
 from jdml.train.saving.reading import newest_record
+from jdml.train.task.planner import TaskPlanner
 from jdml.trainer.fit.private_runs import check_sampler
 from jdml.trainer.fit.request import FitRequest
 from jdml.trainer.fit.worker_means import HOOK_MESSAGE, WorkerMeans
-from jdml.trainer.planner import TaskPlanner
 from jdml.trainer.state import objectives
 from jdml.trainer.state.held import HeldTrainState
 from jdml.trainer.state.lineage import checkpoint_folder

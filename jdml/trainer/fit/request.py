@@ -17,9 +17,9 @@ from jdml.sharding.mesh import WORKERS
 from jdml.sharding.multihost.arrays import axes_across_processes
 from jdml.train.running.settings import RunKeywords, group_options
 from jdml.train.saving.reading import newest_record
+from jdml.train.task.planner import TaskPlanner
 from jdml.trainer.fit.epochs import RunLength
 from jdml.trainer.fit.evaluations import EvaluationCallback
-from jdml.trainer.planner import TaskPlanner
 from jdml.trainer.state.lineage import checkpoint_folder, num_checkpoints_to_keep
 from jdml.trainer.state.trainer_state import TrainerState
 

@@ -18,7 +18,7 @@ from jdml._typing import Metrics, PyTree
 from jdml.runtime import sent_bytes
 from jdml.sharding.programs.byte_counting import call_and_count_bytes
 from jdml.sharding.user_mesh.explicit import call_on_auto_axes
-from jdml.step.gradients.worker_weighting import average_worker_metrics
+from jdml.step.build.gradients.worker_weighting import average_worker_metrics
 from jdml.train import TrainState, TrainStep
 from jdml.train.running.settings import HookResult, StepHook
 from jdml.train.step.consensus import mean_over_dim_0

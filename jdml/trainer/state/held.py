@@ -23,20 +23,20 @@ from jdml.runtime.warning_categories import ResultWarning
 from jdml.sharding.mesh import WORKERS
 from jdml.sharding.paths import leaves_with_paths, path_str
 from jdml.sharding.trees.host_copy import offload_to_host, restore_to_devices
-from jdml.step.state.offload import copy_with_sharding
+from jdml.step.layout.offload import copy_with_sharding
 from jdml.train.privacy.guarantee import PrivacyGuarantee
 from jdml.train.running.history import StepHistory
 from jdml.train.running.live_state import LiveState
 from jdml.train.running.positions import advance_position
 from jdml.train.saving.record import Json
 from jdml.train.step.train_step import TrainStep
+from jdml.train.task.model_state import Weights
+from jdml.train.task.planner import TaskPlanner
+from jdml.train.task.task import Task
 from jdml.trainer.fit.worker_means import WorkerMeans
-from jdml.trainer.planner import TaskPlanner
 from jdml.trainer.state.lineage import CheckpointLineage
 from jdml.trainer.state.objectives import describe_objective
 from jdml.trainer.state.overflow import SkippedStepMonitor
-from jdml.trainer.task.model_state import Weights
-from jdml.trainer.task.task import Task
 from jdml.weights.initial import InitialWeights
 from jdml.weights.loading.frozen import Digests
 

@@ -19,7 +19,7 @@ from jdml.runtime.plan_store import digest
 from jdml.tracing.dataflow import find_needed_equations
 from jdml.tracing.signature import digest_constant, fingerprint
 from jdml.train.saving.record import Json
-from jdml.trainer.task.task import Task
+from jdml.train.task.task import Task
 
 _LIBRARIES = ("jdml", "jax", "flax", "optax")
 _HASHED_ELEMENTS = 2**24  # of the constants; the largest, such as a teacher's, may go unread

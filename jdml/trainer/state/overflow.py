@@ -12,12 +12,12 @@ import numpy as np
 from jdml._typing import Metrics, PyTree
 from jdml.runtime.warn import warn, warn_once_per_job
 from jdml.runtime.warning_categories import NumericalWarning
-from jdml.step.nans import FLOAT16_ADVICE
+from jdml.step.call.nans import FLOAT16_ADVICE
 from jdml.tracing.walk import get_dtype, walk_equations
 from jdml.train import NotFiniteError, TrainStep
 from jdml.train.monitor.metrics_log import Row
 from jdml.train.running.skips import METRICS, SkipCounter
-from jdml.trainer.task.task import Task
+from jdml.train.task.task import Task
 
 
 class SkippedStepMonitor:

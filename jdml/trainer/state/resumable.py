@@ -11,7 +11,7 @@ import jax
 
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train.saving.record import Json
-from jdml.trainer.task.task import RULES_VERSION, Task
+from jdml.train.task.task import RULES_VERSION, Task
 
 
 def check_resumable(task: Task, record: Json, folder: Path) -> None:

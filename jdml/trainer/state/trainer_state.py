@@ -21,7 +21,7 @@ from jax.sharding import Mesh
 from jdml._typing import Metrics, PyTree
 from jdml.runtime.garbage import collecting_rarely
 from jdml.runtime.messages import all_gather, run_on_rank0
-from jdml.step.planner import StepPlanner
+from jdml.step.call.planner import StepPlanner
 from jdml.train import Checkpointer, Step
 from jdml.train.monitor.progress import log_if_slow
 from jdml.train.privacy.access import restrict_to_owner
@@ -37,16 +37,16 @@ from jdml.train.saving.residuals import ResidualPolicy
 from jdml.train.state import TrainState
 from jdml.train.step.function import UpdateFunction
 from jdml.train.step.train_step import Init
-from jdml.trainer.inference.programs import InferencePrograms
-from jdml.trainer.planner import TaskPlanner
+from jdml.train.task.batches import BatchReader
+from jdml.train.task.inference.programs import InferencePrograms
+from jdml.train.task.model_state import Weights
+from jdml.train.task.planner import TaskPlanner
+from jdml.train.task.saved_workers import WorkerPlanners
+from jdml.train.task.task import Task
 from jdml.trainer.state import lineage, rewinding, transitions
 from jdml.trainer.state.held import HeldTrainState, HeldWeights, map_unfrozen
 from jdml.trainer.state.lineage import CheckpointLineage, checkpoint_folder
 from jdml.trainer.state.resumable import check_resumable
-from jdml.trainer.state.saved_workers import WorkerPlanners
-from jdml.trainer.task.batches import BatchReader
-from jdml.trainer.task.model_state import Weights
-from jdml.trainer.task.task import Task
 from jdml.weights.loading import frozen
 from jdml.weights.loading.loader import LoadOptions
 

@@ -32,12 +32,12 @@ from jdml.train.saving.leaves import by_path
 from jdml.train.saving.reading import newest_record
 from jdml.train.saving.record import Json
 from jdml.train.saving.residuals import ResidualPolicy
-from jdml.trainer.planner import TaskPlanner
+from jdml.train.task.model_state import Weights
+from jdml.train.task.planner import TaskPlanner
 from jdml.trainer.state import rewinding
 from jdml.trainer.state.held import HeldTrainState, HeldWeights, select_leaves
 from jdml.trainer.state.lineage import CheckpointLineage
 from jdml.trainer.state.resumable import check_stage_boundaries
-from jdml.trainer.task.model_state import Weights
 from jdml.weights.loading import frozen
 from jdml.weights.loading.loader import LoadOptions, WeightLoader
 

@@ -17,7 +17,7 @@ from jdml.runtime.hosts import initialize
 from jdml.sharding.paths import as_pytree
 from jdml.sharding.user_mesh.explicit import convert_axis_types
 from jdml.sharding.user_mesh.roles import AxisRoles, check_axis_roles
-from jdml.step.user_mesh import pair_with_planner_mesh
+from jdml.step.capture.user_mesh import pair_with_planner_mesh
 from jdml.train.saving.reading import retry_if_removed
 from jdml.train.saving.worker_states import find_worker_state
 from jdml.weights.grouping import Split, Stack

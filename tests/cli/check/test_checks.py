@@ -18,7 +18,7 @@ from jdml.compiler.costs.schedule.estimate import replay_schedule
 from jdml.compiler.costs.schedule.rates import LAUNCH_SECONDS
 from jdml.models.transformer import forms
 from jdml.train import Checkpointer
-from jdml.trainer.task.pure_loss import ModelLoss
+from jdml.train.task.pure_loss import ModelLoss
 
 TWO = jax.devices()[:2]
 

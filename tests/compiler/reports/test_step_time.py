@@ -16,7 +16,7 @@ import jdml
 from jdml.compiler.costs.chips.hardware import CHIPS
 from jdml.compiler.costs.schedule.step_time import Communication, Kernel, StepTime
 from jdml.compiler.reports import step_time
-from jdml.trainer import plan_messages
+from jdml.train.task import plan_messages
 
 WIDTH = 2048
 

@@ -14,7 +14,7 @@ from rich.console import Console
 import jdml
 from jdml.aggregate import mean_gradients
 from jdml.communicate.codecs import int8
-from jdml.step.gradients.loss_gradient import LossGradient
+from jdml.step.build.gradients.loss_gradient import LossGradient
 from tests.custom_step.programs import layers, normal
 from tests.step.verify.entry_points import in_both_entry_points, prepare
 from tests.support.compiling import child_environment

@@ -15,8 +15,8 @@ import jdml
 from jdml.aggregate import mean_gradients, parameter_server, per_worker
 from jdml.communicate import error_feedback
 from jdml.communicate.codecs import int8
-from jdml.trainer.task.optimizer import OptimizerCall
-from jdml.trainer.task.pure_loss import ModelLoss
+from jdml.train.task.optimizer import OptimizerCall
+from jdml.train.task.pure_loss import ModelLoss
 from tests.support.sharded import verify_split
 from tests.trainer.programs import CONTRASTIVE, LINEAR, NNX, assert_same, batch_at, make
 from tests.trainer.small_models import Pair, X, squares, trainer_of
@@ -165,7 +165,7 @@ FAULTS = {
         {"the state layers/0/size"},
     ),
     "write": (
-        ("jdml.trainer.task.loss.with_writes", lambda m, *_: m),
+        ("jdml.train.task.loss.with_writes", lambda m, *_: m),
         {"the update of layers/0/teacher"},
     ),
     "decay": (

@@ -5,7 +5,7 @@ import numpy as np
 import optax
 import pytest
 
-from jdml.step.gradients.layer_update import LayerUpdate
+from jdml.step.build.gradients.layer_update import LayerUpdate
 
 DRAWS = np.random.default_rng(0)
 # The first two are stacked layers. The third has as many rows by chance.

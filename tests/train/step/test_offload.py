@@ -15,7 +15,7 @@ from jdml.aggregate import average_params, mean_gradients
 from jdml.communicate import error_feedback
 from jdml.communicate.codecs import int8
 from jdml.sharding import make_mesh
-from jdml.step.state import offload as host
+from jdml.step.layout import offload as host
 from jdml.train import Checkpointer, make_step
 from tests.train.problems import make_batch, pytree_problem
 

@@ -17,17 +17,8 @@ from jdml.compiler.planning import sharding_plan
 from jdml.sharding import collectives
 from jdml.train import Privacy
 from jdml.train.running.settings import HookResult
-from jdml.trainer.task.sync_reason import SyncReason
-from tests.trainer.programs import (
-    EQUINOX,
-    LINEAR,
-    LINEN,
-    NNX,
-    Program,
-    assert_same,
-    batch_at,
-    make,
-)
+from jdml.train.task.sync_reason import SyncReason
+from tests.trainer.programs import EQUINOX, LINEAR, LINEN, NNX, Program, assert_same, batch_at, make
 
 SGD = optax.sgd(0.1)
 LOCAL = optax.chain(SGD, average_params("data", every=3))

@@ -212,8 +212,8 @@ def test_endless_validation_is_refused(tmp_path, monkeypatch):
     trainer = make()
     with pytest.raises(ValueError, match="the cycle is endless"):
         trainer.fit(rows, tmp_path, 1, validation=itertools.cycle(Stream()))
-    monkeypatch.setattr("jdml.trainer.inference.finite_batches.WARN_AFTER_BATCHES", 2)
-    monkeypatch.setattr("jdml.trainer.inference.finite_batches.MAX_VALIDATION_BATCHES", 4)
+    monkeypatch.setattr("jdml.train.task.inference.finite_batches.WARN_AFTER_BATCHES", 2)
+    monkeypatch.setattr("jdml.train.task.inference.finite_batches.MAX_VALIDATION_BATCHES", 4)
     for endless in iter(Stream()), Stream():
         assert not list(tmp_path.iterdir())
         with pytest.warns(UserWarning, match="after 2"), pytest.raises(ValueError, match="after 4"):

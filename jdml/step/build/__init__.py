@@ -1,0 +1,1 @@
+"""Builds the jitted program of a layout, with the gradient of each loss. Start at ``program``."""

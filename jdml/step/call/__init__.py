@@ -1,0 +1,1 @@
+"""Takes a layout to a running program, and guards its calls. Start at ``planner``."""

@@ -1,1 +1,0 @@
-"""The layout of a training state: which devices and which memory hold each array."""

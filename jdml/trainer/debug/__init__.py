@@ -1,1 +1,0 @@
-"""Implements ``Trainer.verify`` (start at ``verify``) and ``Trainer.find_nan`` (at ``nans``)."""
