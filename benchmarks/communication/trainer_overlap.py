@@ -140,7 +140,7 @@ def compile_step(
         "memory": math.inf,
         "compiler_options": gpus.FAST_COMPILE_OPTIONS | combined,
     }
-    builder = "jdml.train.step.function" if entry == "trainer" else "jdml.custom_step.program"
+    builder = "jdml.train.step.function" if entry == "trainer" else "jdml.custom_step.function"
     without_barriers = mock.patch(f"{builder}.can_overlap", return_value=False)
     with without_barriers if unordered else contextlib.nullcontext():
         if entry == "trainer":

@@ -97,7 +97,7 @@ class LeafInfo:
     is_donated: bool
 
 
-class FlatStep:
+class FlatUserStep:
     """The user's step as a function of leaves, for one structure of arguments. It holds no arrays.
 
     Attributes:

@@ -25,9 +25,9 @@ from jdml.custom_step.gradient_call import is_in_step
 from jdml.custom_step.meshes import hiding_callers_mesh
 from jdml.custom_step.options import CALLER, JitOptions
 from jdml.custom_step.plans import StepPlans
-from jdml.custom_step.program import ProgramSignature
 from jdml.custom_step.runner import StepRunner
 from jdml.custom_step.runner_cache import RunnerCache, RunnerMatch
+from jdml.custom_step.signature import ProgramSignature
 from jdml.custom_step.stages import CompiledStep
 from jdml.custom_step.step_log import StepLog
 from jdml.runtime.watchdog import set_status

@@ -20,11 +20,12 @@ from jdml.compiler.planning.float8 import describe_float8
 from jdml.compiler.step_plan import Decision
 from jdml.custom_step.analysis.roles import StepAnalysis
 from jdml.custom_step.analysis.sites import LossSite
-from jdml.custom_step.arguments import FlatStep
+from jdml.custom_step.arguments import FlatUserStep
+from jdml.custom_step.function import CustomFunction
 from jdml.custom_step.gradient_call import find_gradient_calls
 from jdml.custom_step.layout import find_retyped_weight, get_first_device
 from jdml.custom_step.options import CALLER, JitOptions
-from jdml.custom_step.program import CustomFunction, ProgramSignature
+from jdml.custom_step.signature import ProgramSignature
 from jdml.custom_step.specs import get_mesh_sharding
 from jdml.custom_step.tasks import SiteTask, find_accumulation_obstacle, make_site_task
 from jdml.runtime.warn import warn_once_per_job
@@ -93,7 +94,7 @@ def check_loss_options(analysis: StepAnalysis, is_first_plan: bool) -> None:
             )
 
 
-def _warn_of_unused_sample_dims(step: FlatStep) -> None:
+def _warn_of_unused_sample_dims(step: FlatUserStep) -> None:
     with_batch = set()
     for index, dim in step.given_dims.items():
         if dim is not None:
@@ -244,7 +245,7 @@ def _warn_of_unused_state_options(signature: ProgramSignature) -> None:
             )
 
 
-def find_worker_results(step: FlatStep, leaves: Sequence[Any]) -> set[int]:
+def find_worker_results(step: FlatUserStep, leaves: Sequence[Any]) -> set[int]:
     """Returns the leaves that have one entry per position on ``data``, as results of workers do."""
     found = set()
     for index, leaf in enumerate(leaves):
@@ -256,7 +257,7 @@ def find_worker_results(step: FlatStep, leaves: Sequence[Any]) -> set[int]:
     return found
 
 
-def check_not_worker_state(step: FlatStep, leaves: Sequence[Any]) -> None:
+def check_not_worker_state(step: FlatUserStep, leaves: Sequence[Any]) -> None:
     """Raises ``ValueError`` if a step without workers gets a worker dim in its first argument."""
     first = {index for index, info in enumerate(step.infos) if info.argument == 0}
     first -= step.given_dims.keys()
@@ -275,7 +276,7 @@ def check_not_worker_state(step: FlatStep, leaves: Sequence[Any]) -> None:
         )
 
 
-def check_no_worker_dim(step: FlatStep, suspects: Collection[int]) -> None:
+def check_no_worker_dim(step: FlatUserStep, suspects: Collection[int]) -> None:
     """Raises ``ValueError`` for leaves with a worker dim that the step would not remove."""
     if suspects:
         raise ValueError(

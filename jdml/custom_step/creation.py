@@ -26,7 +26,7 @@ from jdml.custom_step.creation_program import CreationProgram
 from jdml.custom_step.eager_sharding import restoring_eager_metadata
 from jdml.custom_step.loads import check_loads_are_used, find_loaded_shardings, warn_of_other_meshes
 from jdml.custom_step.options import CALLER
-from jdml.custom_step.program import ProgramSignature
+from jdml.custom_step.signature import ProgramSignature
 from jdml.custom_step.step_layout import check_state_fits
 from jdml.sharding.constrain import no_mesh, remove_spec_axes
 from jdml.sharding.mesh import WORKERS

@@ -9,7 +9,7 @@ from jax.extend.core import Jaxpr, JaxprEqn, Var
 from jax.sharding import NamedSharding
 
 from jdml.custom_step.options import CALLER
-from jdml.custom_step.program import ProgramSignature
+from jdml.custom_step.signature import ProgramSignature
 from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import NoEffectWarning
 from jdml.tracing.dataflow import find_needed_equations

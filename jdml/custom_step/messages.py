@@ -29,8 +29,9 @@ from jdml.compiler.reports.unrolled_layers import describe_unrolled_layers
 from jdml.custom_step.analysis.roles import StepAnalysis
 from jdml.custom_step.analysis.used_gradients import find_used_gradients
 from jdml.custom_step.donation import describe_donation, list_leaves_to_donate
+from jdml.custom_step.function import CustomFunction
 from jdml.custom_step.planned_gradient import PlannedGradient
-from jdml.custom_step.program import CustomFunction, ProgramSignature
+from jdml.custom_step.signature import ProgramSignature
 from jdml.custom_step.specs import count_batch_shards, find_step_positions
 from jdml.custom_step.step_layout import find_mirrors
 from jdml.custom_step.workers.finite_guards import has_agreed_guards
@@ -38,7 +39,7 @@ from jdml.runtime.wording import counted, format_bytes
 from jdml.sharding.batches.samples import describe_idle_devices
 from jdml.sharding.mesh import WORKERS
 from jdml.step.build.program import StepProgram
-from jdml.step.explain import ExplainedLoss, ExplainedStep
+from jdml.step.explain import ExplainedLoss, ReportInputs
 from jdml.step.search.compile import CompiledProgram
 
 _NOTABLE_BYTES = 1e8
@@ -268,7 +269,7 @@ def _describe_gradient(gradient: PlannedGradient) -> Iterator[str]:
         )
 
 
-def describe_for_report(compiled: CompiledProgram[CustomFunction]) -> ExplainedStep:
+def describe_for_report(compiled: CompiledProgram[CustomFunction]) -> ReportInputs:
     """Returns what ``explain`` needs to know about a step."""
     program = compiled.step
     _ = program.traced  # Tracing fills in the reports of the gradients.
@@ -287,7 +288,7 @@ def describe_for_report(compiled: CompiledProgram[CustomFunction]) -> ExplainedS
         lines.append("the step creates its own weights, so only its losses are planned and sharded")
     weights = sorted(analysis.weights - mirrors.keys())
     copy = signature.copy
-    return ExplainedStep(
+    return ReportInputs(
         program=compiled,
         num_examples=_count_examples(signature),
         losses=list(_iter_explained_losses(function)),

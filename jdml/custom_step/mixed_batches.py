@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 import jax
 
-from jdml.custom_step.arguments import FlatStep
+from jdml.custom_step.arguments import FlatUserStep
 from jdml.sharding.multihost.arrays import is_abstract, is_global
 
 
@@ -26,7 +26,7 @@ class ResizedBatch(NamedTuple):
 
 
 def propose_batch_sizes(
-    step: FlatStep, types: Sequence[jax.ShapeDtypeStruct], leaves: Sequence[Any]
+    step: FlatUserStep, types: Sequence[jax.ShapeDtypeStruct], leaves: Sequence[Any]
 ) -> Iterator[ResizedBatch]:
     """Yields types in which the local arrays have the global batch size, or the reverse.
 

@@ -14,8 +14,8 @@ import jax
 import jax.numpy as jnp
 from jax.extend.core import JaxprEqn
 
+from jdml.custom_step.function import CustomFunction
 from jdml.custom_step.options import CALLER
-from jdml.custom_step.program import CustomFunction
 from jdml.step.build.program import StepProgram
 from jdml.step.build.quiet import without_nan_checks
 from jdml.step.call.nans import NanSearch, Symptom, Tags

@@ -23,7 +23,7 @@ from jdml.communicate import Wire
 from jdml.compiler.step_plan import Decision
 from jdml.custom_step.analysis.readings import list_readings
 from jdml.custom_step.analysis.roles import StepAnalysis
-from jdml.custom_step.arguments import FlatStep
+from jdml.custom_step.arguments import FlatUserStep
 from jdml.custom_step.checks import find_worker_results
 from jdml.custom_step.mixed_batches import propose_batch_sizes
 from jdml.custom_step.options import CALLER
@@ -67,7 +67,7 @@ class PassedBatch:
       other_dims: Like ``dims``, for a second plausible choice of the batch, if there is one.
     """
 
-    step: FlatStep
+    step: FlatUserStep
     dims: dict[int, int]
     ambiguous_leaves: Sequence[int] = ()
     per_example_state: Sequence[PerExampleState] = ()
@@ -206,7 +206,7 @@ class PassedBatch:
 
 @with_stack_room
 def analyze_step(
-    step: FlatStep,
+    step: FlatUserStep,
     types: Types,
     mesh: Decision[Mesh] | None,
     axes: Mapping[str, int],
@@ -223,7 +223,7 @@ def analyze_step(
 
 
 def find_passed_batch(
-    step: FlatStep,
+    step: FlatUserStep,
     types: Types,
     leaves: Sequence[Any],
     mesh: Decision[Mesh] | None,
@@ -265,7 +265,7 @@ def find_passed_batch(
     )
 
 
-def _explain_shapes(step: FlatStep, leaves: Sequence[Any], state: Collection[int]) -> list[str]:
+def _explain_shapes(step: FlatUserStep, leaves: Sequence[Any], state: Collection[int]) -> list[str]:
     """Returns hints for a shape error in a step that may have got another step's results."""
     if from_workers := find_worker_results(step, leaves) - set(state):
         path = step.infos[min(from_workers)].path
@@ -276,7 +276,7 @@ def _explain_shapes(step: FlatStep, leaves: Sequence[Any], state: Collection[int
 
 
 def _analyze_as_passed(
-    step: FlatStep,
+    step: FlatUserStep,
     types: Types,
     leaves: Sequence[Any],
     mesh: Decision[Mesh] | None,

@@ -25,7 +25,7 @@ from jdml.compiler.planning.mesh import resolve_mesh
 from jdml.compiler.step_plan import Decision, fits_by_estimate
 from jdml.custom_step.analysis.readings import list_readings
 from jdml.custom_step.analysis.roles import StepAnalysis
-from jdml.custom_step.arguments import FlatStep, to_abstract
+from jdml.custom_step.arguments import FlatUserStep, to_abstract
 from jdml.custom_step.checks import (
     check_accumulation,
     check_loss_options,
@@ -36,7 +36,7 @@ from jdml.custom_step.layout import StepPlacement, choose_step_layout
 from jdml.custom_step.meshes import find_state_mesh
 from jdml.custom_step.options import CALLER, JitOptions
 from jdml.custom_step.passed_batch import SHAPE_ERRORS, Types, analyze_step, find_passed_batch
-from jdml.custom_step.program import ProgramSignature
+from jdml.custom_step.signature import ProgramSignature
 from jdml.custom_step.specs import get_mesh_sharding
 from jdml.custom_step.trace_reuse import TraceReuse
 from jdml.custom_step.workers.mapping import WorkerMapping, get_mesh_of_one_worker
@@ -50,7 +50,7 @@ from jdml.tracing.walk import walk_equations
 
 
 def plan_step(
-    step: FlatStep,
+    step: FlatUserStep,
     leaves: Sequence[Any],
     given: Decision[UserMesh] | None,
     previous: Decision[Mesh] | None,
@@ -132,7 +132,7 @@ def _choose_first_fitting_layout(
 
 
 def analyze_global_step(
-    step: FlatStep,
+    step: FlatUserStep,
     leaves: Sequence[Any],
     given: Decision[Mesh] | None,
     previous: Decision[Mesh] | None,
@@ -163,14 +163,14 @@ def _batch_affects_result(options: JitOptions, mesh: Decision[Mesh] | None) -> b
     return options.codec is not None or options.fsdp_codec is not None or options.loss_per_part
 
 
-def get_planner_shardings(step: FlatStep, leaves: Sequence[Any]) -> list[NamedSharding | None]:
+def get_planner_shardings(step: FlatUserStep, leaves: Sequence[Any]) -> list[NamedSharding | None]:
     """Returns the sharding of each leaf that is on a mesh, with the planner's axis names."""
     shardings = list(map(get_mesh_sharding, leaves))
     return step.tracer.user.to_planner(shardings) if step.tracer.user else shardings
 
 
 def plan_workers(
-    step: FlatStep,
+    step: FlatUserStep,
     leaves: Sequence[Any],
     stacked: Collection[int],
     num_workers: int,

@@ -28,15 +28,16 @@ from jdml.compiler.planning.mesh_search import may_be_replaced
 from jdml.compiler.planning.network import warn_without_network
 from jdml.compiler.step_plan import Decision, MemoryPolicy, is_in_doubt, is_revisable
 from jdml.custom_step import checks, messages
-from jdml.custom_step.arguments import FlatStep, flatten_call
+from jdml.custom_step.arguments import FlatUserStep, flatten_call
 from jdml.custom_step.creation import PlannedState, TracedState
+from jdml.custom_step.function import CustomFunction
 from jdml.custom_step.meshes import check_worker_axis, find_given_mesh
 from jdml.custom_step.options import CALLER, JitOptions
 from jdml.custom_step.planner import get_planner_shardings, plan_step, plan_workers
-from jdml.custom_step.program import CustomFunction, ProgramSignature
 from jdml.custom_step.reading.planning import may_gain_from_copy, plan_reading
 from jdml.custom_step.runner import StepRunner
 from jdml.custom_step.runner_cache import RunnerCache, RunnerMatch
+from jdml.custom_step.signature import ProgramSignature
 from jdml.custom_step.state_drafts import (
     StateDraft,
     draft_with_most_workers,
@@ -49,7 +50,11 @@ from jdml.custom_step.workers.divergence import StepMonitor, find_monitors
 from jdml.custom_step.workers.loss_collectives import FlatWorkerStep
 from jdml.custom_step.workers.method_checks import check_methods, check_step_order
 from jdml.custom_step.workers.state_lookup import find_state_in_call
-from jdml.custom_step.workers.state_variation import StateArray, WorkerStep, register_state_arrays
+from jdml.custom_step.workers.state_variation import (
+    StateArray,
+    WorkerAnalysis,
+    register_state_arrays,
+)
 from jdml.runtime.garbage import collecting_rarely
 from jdml.runtime.hosts import initialize
 from jdml.sharding.mesh import WORKERS
@@ -100,7 +105,7 @@ class StepPlans:
         # With workers, the arrays of the state that `plan_state` has traced.
         self._state_array_by_path: dict[str, StateArray] = {}
         # Later plans are checked together with these. The state refers to them only weakly.
-        self._worker_steps_kept_alive: list[WorkerStep] = []
+        self._worker_steps_kept_alive: list[WorkerAnalysis] = []
 
     def parse(self, args: Sequence[Any], kwargs: dict[str, Any]) -> CallArguments:
         """Splits the NNX objects and the static values off the arguments of a call."""
@@ -344,7 +349,7 @@ class StepPlans:
 
     def _plan_with_workers(
         self,
-        step: FlatStep,
+        step: FlatUserStep,
         leaves: Sequence[Any],
         state: dict[int, StateArray],
         num_workers: int,
@@ -361,7 +366,7 @@ class StepPlans:
             is_first_plan,
         )
         checks.check_written_back(signature)
-        worker_step = WorkerStep(signature, state)
+        worker_step = WorkerAnalysis(signature, state)
         if sharing := check_workers(worker_step):
             assert isinstance(step, FlatWorkerStep)
             step = step.with_sharing(sharing)
@@ -371,7 +376,9 @@ class StepPlans:
         self.monitors[signature] = find_monitors(worker_step)
         return signature
 
-    def _make_flat_step(self, call: CallArguments, options: JitOptions | None = None) -> FlatStep:
+    def _make_flat_step(
+        self, call: CallArguments, options: JitOptions | None = None
+    ) -> FlatUserStep:
         """Returns the user's step as a function of this call's leaves."""
         options = options or self._options
         if options.donate != "none":
@@ -384,7 +391,7 @@ class StepPlans:
             options = dataclasses.replace(options, host_batch="local")
         if options.workers:
             return FlatWorkerStep(self._function, options, call)
-        return FlatStep(self._function, options, call)
+        return FlatUserStep(self._function, options, call)
 
     def _log_evaluation(self, program: StepProgram[CustomFunction]) -> None:
         # A sampler may be planned for many lengths, each of which would give another message.

@@ -14,7 +14,7 @@ from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from jdml.custom_step.analysis.roles import StepAnalysis
-from jdml.custom_step.program import ProgramSignature
+from jdml.custom_step.signature import ProgramSignature
 from jdml.sharding.mesh import SEQ, WORKERS
 from jdml.sharding.multihost.arrays import axes_across_processes, is_global
 from jdml.sharding.multihost.batches import BatchPlacer

@@ -18,9 +18,9 @@ from jdml._internals.meshes import relabel_array
 from jdml.custom_step.arguments import LeafTypes, get_leaf_types
 from jdml.custom_step.nans import run_checked
 from jdml.custom_step.processes import ProcessArguments, WorkerScalars
-from jdml.custom_step.program import ProgramSignature
 from jdml.custom_step.reading.copy import WeightCopy
 from jdml.custom_step.reading.roles import find_model_leaves
+from jdml.custom_step.signature import ProgramSignature
 from jdml.custom_step.specs import get_mesh_sharding
 from jdml.runtime import order
 from jdml.runtime.kept_copies import get_copies, release_copies

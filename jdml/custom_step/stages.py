@@ -16,9 +16,9 @@ from jdml._internals.stages import copy_stage, get_argument_type
 from jdml._internals.tracing import is_outside_of_traces
 from jdml.custom_step.arguments import get_leaf_types
 from jdml.custom_step.options import CALLER
-from jdml.custom_step.program import ProgramSignature
 from jdml.custom_step.runner import StepRunner
 from jdml.custom_step.runner_cache import RunnerMatch
+from jdml.custom_step.signature import ProgramSignature
 from jdml.step.capture.arguments import CallArguments
 from jdml.step.capture.leaves import release_flax_cache
 

@@ -20,7 +20,7 @@ from jdml.custom_step.arguments import flatten_call
 from jdml.custom_step.creation import TracedState
 from jdml.custom_step.options import CALLER, JitOptions
 from jdml.custom_step.passed_batch import IndivisibleBatchError
-from jdml.custom_step.program import ProgramSignature
+from jdml.custom_step.signature import ProgramSignature
 from jdml.custom_step.step_layout import advising_on_size, check_state_fits, lay_out
 from jdml.custom_step.step_log import StepLog
 from jdml.custom_step.workers.state_variation import StateArray

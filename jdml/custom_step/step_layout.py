@@ -20,9 +20,10 @@ from jdml.compiler.reports.memory import MemoryKind
 from jdml.compiler.step_plan import MemoryPolicy
 from jdml.custom_step.analysis.roles import StepAnalysis
 from jdml.custom_step.donation import with_step_advice
+from jdml.custom_step.function import CustomFunction
 from jdml.custom_step.layout import with_outer_advice, with_written_losses
 from jdml.custom_step.options import CALLER
-from jdml.custom_step.program import CustomFunction, ProgramSignature
+from jdml.custom_step.signature import ProgramSignature
 from jdml.custom_step.tasks import list_copied_leaves, list_resident_leaves
 from jdml.runtime.plan_store import PlanStore
 from jdml.runtime.wording import format_bytes

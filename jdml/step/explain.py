@@ -67,7 +67,7 @@ class ExplainedLoss(NamedTuple):
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True, eq=False)
-class ExplainedStep:
+class ReportInputs:
     """What an entry point supplies to :func:`explain`.
 
     Attributes:
@@ -102,7 +102,7 @@ class ExplainedStep:
         return self.program.step.mesh
 
 
-def explain(step: ExplainedStep, log: Callable[[str], None]) -> Report:
+def explain(step: ReportInputs, log: Callable[[str], None]) -> Report:
     """Returns the report on a fully planned step; ``log`` announces a long compilation."""
     compiled, failure_lines = _compile(step, log)
     memory = _read_memory(step, compiled)
@@ -137,7 +137,7 @@ def explain(step: ExplainedStep, log: Callable[[str], None]) -> Report:
 
 
 def _compile(
-    step: ExplainedStep, log: Callable[[str], None]
+    step: ReportInputs, log: Callable[[str], None]
 ) -> tuple[jax.stages.Compiled | None, list[str]]:
     """Returns the compiled step if it is available, and any message on a failure to compile it."""
     if step.program.executable is not None:
@@ -159,7 +159,7 @@ def _compile(
         return None, [line]
 
 
-def _read_memory(step: ExplainedStep, compiled: jax.stages.Compiled | None) -> MemoryUse | None:
+def _read_memory(step: ReportInputs, compiled: jax.stages.Compiled | None) -> MemoryUse | None:
     if compiled:
         with contextlib.suppress(UnreadableProgram):  # The line on the memory says so.
             return step.program.read_memory(compiled)
@@ -167,7 +167,7 @@ def _read_memory(step: ExplainedStep, compiled: jax.stages.Compiled | None) -> M
 
 
 def _estimate_time(
-    step: ExplainedStep, compiled: jax.stages.Compiled | None
+    step: ReportInputs, compiled: jax.stages.Compiled | None
 ) -> tuple[StepTime | None, list[str]]:
     """Returns the estimated time if the devices have one, and the messages on it."""
     if compiled is None or not can_estimate(first_device(step.mesh)):
@@ -181,7 +181,7 @@ def _estimate_time(
     return time, describe_step_time(time, step.options, losses, step.has_gradients)
 
 
-def _get_seconds(step: ExplainedStep, time: StepTime | None) -> float | None:
+def _get_seconds(step: ReportInputs, time: StepTime | None) -> float | None:
     """Returns the estimate, unless it may count only one of a sampler's many iterations."""
     if time is None or step.copy_seconds is None:
         return None
@@ -236,7 +236,7 @@ def _describe_losers(
     return lines
 
 
-def _describe_traffic(step: ExplainedStep, compiled: jax.stages.Compiled) -> list[str]:
+def _describe_traffic(step: ReportInputs, compiled: jax.stages.Compiled) -> list[str]:
     """Describes the bytes of the collectives by mesh axes, and those that bypass a codec."""
     by_axes = collections.defaultdict(list)
     for collective in collectives(compiled, step.mesh):
@@ -259,7 +259,7 @@ def _describe_traffic(step: ExplainedStep, compiled: jax.stages.Compiled) -> lis
     return lines
 
 
-def _describe_overlap(step: ExplainedStep, compiled: jax.stages.Compiled) -> list[str]:
+def _describe_overlap(step: ReportInputs, compiled: jax.stages.Compiled) -> list[str]:
     with get_compile_context(step.mesh):
         if not may_overlap_scans(step.program.step.xla_options, step.mesh):
             return []
@@ -268,7 +268,7 @@ def _describe_overlap(step: ExplainedStep, compiled: jax.stages.Compiled) -> lis
     )
 
 
-def _describe_setup(step: ExplainedStep) -> tuple[str, ...]:
+def _describe_setup(step: ReportInputs) -> tuple[str, ...]:
     with get_compile_context(step.mesh):
         passed = ", ".join(
             f"{name}={value}" for name, value in step.program.step.xla_options.passed.items()

@@ -12,16 +12,9 @@ from jdml.aggregate import mean_gradients
 from jdml.communicate.codecs import int8
 from jdml.custom_step.analysis.readings import list_readings
 from jdml.custom_step.analysis.roles import StepAnalysis
-from jdml.custom_step.arguments import FlatStep, flatten_call
+from jdml.custom_step.arguments import FlatUserStep, flatten_call
 from jdml.sharding.batches.samples import resolve_sample_dims
-from tests.custom_step.programs import (
-    assert_close,
-    initializer,
-    layers,
-    mlp,
-    normal,
-    update,
-)
+from tests.custom_step.programs import assert_close, initializer, layers, mlp, normal, update
 
 
 def floats(*shape):
@@ -136,7 +129,7 @@ def analyze(step, *arguments, **options):
     """Analyzes a step for four devices."""
     jitted = jdml.jit(step, **options)
     call = jitted._plans.parse(arguments, {})
-    flat = FlatStep(step, jitted._options, call)
+    flat = FlatUserStep(step, jitted._options, call)
     trace = flat.trace(flatten_call(call)[0], None)
     return StepAnalysis(flat, trace, flat.given_dims, num_parts=4)
 

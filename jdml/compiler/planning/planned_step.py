@@ -26,7 +26,7 @@ _LATENCY_BYTES = 2**22
 """Over NVLink, all-reduces that are smaller on average gain more from combining than overlap."""
 
 
-class PlannedStep(Protocol):
+class LowerableStep(Protocol):
     """A step that can be lowered from shapes alone. Its first call reuses the compiled program."""
 
     @property

@@ -38,7 +38,7 @@ from jdml.custom_step.analysis.weights import (
     find_trained_arrays,
     find_weight_leaves,
 )
-from jdml.custom_step.arguments import FlatStep, StepTrace
+from jdml.custom_step.arguments import FlatUserStep, StepTrace
 from jdml.custom_step.gradient_call import (
     FlatFunction,
     TracedLoss,
@@ -48,13 +48,7 @@ from jdml.custom_step.gradient_call import (
 )
 from jdml.custom_step.obstacles import read_obstacle
 from jdml.tracing.primitives import OpKind, get_op_kind
-from jdml.tracing.walk import (
-    get_frames,
-    get_scan_counts,
-    get_shape,
-    is_user_file,
-    walk_equations,
-)
+from jdml.tracing.walk import get_frames, get_scan_counts, get_shape, is_user_file, walk_equations
 
 _CONTRACTION_KINDS = (OpKind.MATMUL, OpKind.CONVOLUTION, OpKind.KERNEL)
 
@@ -83,7 +77,7 @@ class StepAnalysis:
 
     def __init__(
         self,
-        step: FlatStep,
+        step: FlatUserStep,
         trace: StepTrace,
         known_dims: dict[int, int | None],
         num_parts: int = 1,

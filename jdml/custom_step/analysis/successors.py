@@ -14,7 +14,7 @@ from jax.extend.core import Literal
 
 from jdml.compiler.analysis.graph import DataflowGraph, GraphArray
 from jdml.custom_step.analysis.dim_sources import get_dims_key
-from jdml.custom_step.arguments import FlatStep, StepTrace
+from jdml.custom_step.arguments import FlatUserStep, StepTrace
 from jdml.sharding.paths import leaves_with_paths
 
 
@@ -29,7 +29,7 @@ def find_forwarded_leaves(trace: StepTrace) -> dict[int, int]:
     return forwarded
 
 
-def select_reused_leaves(step: FlatStep, forwarded: dict[int, int]) -> dict[int, int]:
+def select_reused_leaves(step: FlatUserStep, forwarded: dict[int, int]) -> dict[int, int]:
     """Selects from ``forwarded`` the unchanged NNX variables, and each donated leaf once.
 
     The caller gets these leaves back as they are. Any other result is a copy, which must survive
@@ -44,7 +44,7 @@ def select_reused_leaves(step: FlatStep, forwarded: dict[int, int]) -> dict[int,
     return {result: leaf for leaf, result in result_by_leaf.items()}
 
 
-def find_successors(step: FlatStep, trace: StepTrace, graph: DataflowGraph) -> dict[int, int]:
+def find_successors(step: FlatUserStep, trace: StepTrace, graph: DataflowGraph) -> dict[int, int]:
     """Returns leaf index → result index. Arrays of one type match by dataflow, then by paths."""
     leaves = graph.scope.arguments
     successors = {}

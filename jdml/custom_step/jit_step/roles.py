@@ -18,7 +18,7 @@ from jax.sharding import Mesh
 
 from jdml._typing import PyTree, Remat
 from jdml.custom_step.analysis.roles import StepAnalysis
-from jdml.custom_step.arguments import FlatStep, StepTrace
+from jdml.custom_step.arguments import FlatUserStep, StepTrace
 from jdml.custom_step.options import JitOptions
 from jdml.runtime.warn import log_once_per_job
 from jdml.sharding.paths import leaves_with_paths
@@ -63,7 +63,7 @@ class ManualOptions(JitOptions):
         return "jit_step"
 
 
-class ManualStep(FlatStep):
+class ManuallyShardedStep(FlatUserStep):
     """The user's function, traced as it is written: with JAX's gradients and its own layouts."""
 
     options: ManualOptions

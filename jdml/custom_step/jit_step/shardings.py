@@ -23,11 +23,11 @@ from jax.sharding import PartitionSpec as P
 from jdml._typing import PyTree
 from jdml.compiler.step_plan import Decision
 from jdml.custom_step.analysis.roles import StepAnalysis
-from jdml.custom_step.jit_step.roles import ManualStep
+from jdml.custom_step.jit_step.roles import ManuallyShardedStep
 from jdml.custom_step.layout import StepPlacement
 from jdml.custom_step.outer_code.sites import MergedSites
 from jdml.custom_step.planner import analyze_global_step
-from jdml.custom_step.program import ProgramSignature
+from jdml.custom_step.signature import ProgramSignature
 from jdml.custom_step.specs import choose_result_specs, get_mesh_sharding
 from jdml.custom_step.stored_plans import make_plan_store
 from jdml.custom_step.tasks import list_updated_leaves
@@ -56,7 +56,7 @@ class ManualSignature(ProgramSignature):
       donates_state: Whether all state is donated that can be, and not only the named arguments.
     """
 
-    step: ManualStep
+    step: ManuallyShardedStep
     leaf_shardings: list[NamedSharding]
     returned: dict[int, int]
     donates_state: bool
@@ -100,7 +100,7 @@ class ManualSignature(ProgramSignature):
         return {result: chosen[result] for result in jax.tree.leaves(self.output_tree)}
 
 
-def make_signature(step: ManualStep, leaves: Sequence[Any]) -> ManualSignature:
+def make_signature(step: ManuallyShardedStep, leaves: Sequence[Any]) -> ManualSignature:
     """Traces the step, and applies the user's specs to it. Every process must call this."""
     mesh = Decision(step.mesh, "user", "")
     types, analysis = analyze_global_step(step, leaves, mesh, None)
@@ -125,7 +125,7 @@ def make_signature(step: ManualStep, leaves: Sequence[Any]) -> ManualSignature:
 
 
 def _choose_shardings(
-    step: ManualStep,
+    step: ManuallyShardedStep,
     analysis: StepAnalysis,
     leaves: Sequence[Any],
     state: Collection[int],
@@ -187,7 +187,10 @@ def _find_placed(
 
 
 def _apply_specs(
-    step: ManualStep, analysis: StepAnalysis, indices: Sequence[int], state: Collection[int]
+    step: ManuallyShardedStep,
+    analysis: StepAnalysis,
+    indices: Sequence[int],
+    state: Collection[int],
 ) -> dict[int, P]:
     """Returns leaf index → spec by the user's specs or rules, for ``indices`` within ``state``."""
     options = step.options
@@ -212,7 +215,9 @@ def _apply_specs(
     return checked
 
 
-def _split_batch(step: ManualStep, analysis: StepAnalysis, skip: Collection[int]) -> dict[int, P]:
+def _split_batch(
+    step: ManuallyShardedStep, analysis: StepAnalysis, skip: Collection[int]
+) -> dict[int, P]:
     """Returns specs that split the examples of each leaf of the batch, if the axes divide them."""
     notes: list[Note] = []
     specs = {}

@@ -25,7 +25,7 @@ from jdml._typing import PyTree
 from jdml.compiler.costs.chips.device_memory import read_step_memory
 from jdml.custom_step.arguments import flatten_call
 from jdml.custom_step.calling import StepCaller
-from jdml.custom_step.jit_step.roles import ManualOptions, ManualStep
+from jdml.custom_step.jit_step.roles import ManuallyShardedStep, ManualOptions
 from jdml.custom_step.jit_step.shardings import ManualSignature, make_signature
 from jdml.custom_step.meshes import hiding_callers_mesh
 from jdml.custom_step.options import read_selectors
@@ -73,7 +73,7 @@ def jit_step(
     host_batch: HostBatch = "auto",
     donate_argnums: int | Sequence[int] = (),
     donate_argnames: str | Sequence[str] = (),
-) -> JittedStep:
+) -> ShardedCaller:
     """Compiles ``function`` for the mesh, with state and data sharded according to the rules.
 
     Args:
@@ -141,10 +141,10 @@ def jit_step(
         argument_dims={} if sample_dims is None else sample_dims,
         host_batch=host_batch,
     )
-    return JittedStep(function, options, StepLog(None))
+    return ShardedCaller(function, options, StepLog(None))
 
 
-class JittedStep(StepCaller):
+class ShardedCaller(StepCaller):
     """The result of :func:`jit_step`: a function with the arguments and the results of the step."""
 
     _options: ManualOptions
@@ -177,7 +177,9 @@ class JittedStep(StepCaller):
         # Once the processes have passed different examples, assume that they always do.
         if self._runners.has_seen_local_batches():
             options = dataclasses.replace(options, host_batch="local")
-        step = ManualStep(self._function, options, call).on_mesh(UserMesh(options.mesh, self.mesh))
+        step = ManuallyShardedStep(self._function, options, call).on_mesh(
+            UserMesh(options.mesh, self.mesh)
+        )
         signature = make_signature(step, leaves)
         step.pure.warn_of_shared_variables("use the module itself instead of its State")
         planner = StepPlanner(lay_out(signature))

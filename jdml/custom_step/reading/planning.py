@@ -36,9 +36,9 @@ from jdml.compiler.planning.reading import (
 )
 from jdml.compiler.step_plan import Decision
 from jdml.custom_step.analysis.roles import StepAnalysis
-from jdml.custom_step.program import ProgramSignature
 from jdml.custom_step.reading.copy import WeightCopy, separate_weight_work
 from jdml.custom_step.reading.roles import find_caches, find_model_leaves, find_resting_leaves
+from jdml.custom_step.signature import ProgramSignature
 from jdml.custom_step.specs import choose_batch_specs
 from jdml.runtime.wording import summarize_error
 from jdml.sharding.mesh import SEQ

@@ -13,7 +13,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jdml.custom_step.arguments import make_unique
-from jdml.custom_step.program import ProgramSignature
+from jdml.custom_step.signature import ProgramSignature
 from jdml.custom_step.verify.taps import Tap, Taps
 from jdml.sharding.paths import leaves_with_paths
 from jdml.step.verify.outcome import StepOutcome

@@ -34,7 +34,7 @@ from jdml.step.verify.reference import without_constraints
 from jdml.step.verify.step_under_test import ReferenceInputs
 
 
-class PlainStep:
+class CustomStepReference:
     """Maps the reference's inputs, the step's flattened arguments by index, to its outcome."""
 
     def __init__(self, program: TappedProgram, names: OutcomeNames) -> None:

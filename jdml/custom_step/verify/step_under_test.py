@@ -18,10 +18,10 @@ from jdml.compiler.costs.compiled.program import count_device_bytes, measure_mem
 from jdml.compiler.step_plan import StepPlan
 from jdml.custom_step.analysis.used_gradients import find_ignored_paths
 from jdml.custom_step.equation_paths import walk_paths
+from jdml.custom_step.function import CustomFunction
 from jdml.custom_step.options import CALLER
-from jdml.custom_step.program import CustomFunction
 from jdml.custom_step.verify.outcomes import OutcomeNames
-from jdml.custom_step.verify.reference import PlainStep, list_leaves
+from jdml.custom_step.verify.reference import CustomStepReference, list_leaves
 from jdml.custom_step.verify.tapped_program import TappedProgram
 from jdml.custom_step.verify.taps import Taps, select
 from jdml.sharding.mesh import WORKERS
@@ -108,7 +108,7 @@ class CustomStepUnderTest(StepUnderTest):
         return StepRun(
             outcome,
             self._group_leaves()._replace(gradients=gradients),
-            PlainStep(program, names),
+            CustomStepReference(program, names),
             lambda inputs: names.name_old_values(list_leaves(inputs)),
             [gradient.task for gradient in program.gradients],
             not_compared=notes,

@@ -16,9 +16,9 @@ from jax.sharding import Mesh
 
 from jdml.compiler.step_passes.overlap.barriers import OverlapSettings
 from jdml.compiler.step_plan import StepPlan
+from jdml.custom_step.function import CustomFunction
 from jdml.custom_step.gradient_call import TracedLoss
 from jdml.custom_step.planned_gradient import Gradients, PlannedGradient
-from jdml.custom_step.program import CustomFunction
 from jdml.custom_step.tasks import Arrays
 from jdml.custom_step.verify.taps import (
     Taps,

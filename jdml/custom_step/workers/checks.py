@@ -19,7 +19,7 @@ from jdml.custom_step.workers.loss_collectives import FlatWorkerStep, LossSharin
 from jdml.custom_step.workers.objective import check_no_split_graph, find_losses_to_share
 from jdml.custom_step.workers.state_variation import (
     StateVariation,
-    WorkerStep,
+    WorkerAnalysis,
     find_state_variation,
 )
 from jdml.custom_step.workers.variation import (
@@ -33,7 +33,7 @@ from jdml.tracing.dataflow import Labels
 from jdml.tracing.walk import describe_location, get_name_stack
 
 
-def check_workers(step: WorkerStep) -> LossSharing | None:
+def check_workers(step: WorkerAnalysis) -> LossSharing | None:
     """Checks a new step together with the other steps that use its state.
 
     Returns:
@@ -78,7 +78,7 @@ def check_workers(step: WorkerStep) -> LossSharing | None:
     return LossSharing(losses, shapes, step.analysis.batch_dims, num_workers)
 
 
-def _trains_separate_models(steps: list[WorkerStep], variation: StateVariation) -> bool:
+def _trains_separate_models(steps: list[WorkerAnalysis], variation: StateVariation) -> bool:
     """Checks whether the first step trains weights that no step exchanges."""
     if not steps[0].analysis.is_training or variation.exchanges_weights:
         return False
@@ -92,12 +92,14 @@ def _trains_separate_models(steps: list[WorkerStep], variation: StateVariation) 
     return any(variation.labels[steps[0].state[index]] for index in trained)
 
 
-def _get_trained_indices(step: WorkerStep) -> set[int]:
+def _get_trained_indices(step: WorkerAnalysis) -> set[int]:
     """Returns the arguments that ``jdml.grad`` trains, or all weights if the step has none."""
     return step.analysis.params or step.analysis.weights
 
 
-def _get_trained_weight_labels(step: WorkerStep, variation: StateVariation) -> dict[str, Labels]:
+def _get_trained_weight_labels(
+    step: WorkerAnalysis, variation: StateVariation
+) -> dict[str, Labels]:
     """Returns path → labels. It omits scalars, whose gradients look like statistics."""
     analysis = step.analysis
     if not analysis.is_training:
@@ -118,7 +120,7 @@ def _is_lockstep(weight_labels: dict[str, Labels]) -> bool:
     return bool(weight_labels) and not _takes_local_steps(weight_labels)
 
 
-def _check_drift(steps: list[WorkerStep], variation: StateVariation) -> None:
+def _check_drift(steps: list[WorkerAnalysis], variation: StateVariation) -> None:
     """Raises ``ValueError`` if workers in lockstep update a weight with a value that differs.
 
     It checks all steps, because a new evaluation step may set an earlier step's learning rate.

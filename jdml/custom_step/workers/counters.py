@@ -7,7 +7,7 @@ differs between them, it asks here: returning the first replica's counter would 
 from jax.extend.core import JaxprEqn
 
 from jdml.custom_step.gradient_call import gradient_p
-from jdml.custom_step.workers.state_variation import StateArray, WorkerStep
+from jdml.custom_step.workers.state_variation import StateArray, WorkerAnalysis
 from jdml.tracing.dataflow import NO_LABELS, Labels, propagate_labels
 from jdml.tracing.primitives import CONTROL_FLOW, get_op_kind, get_primitive_name
 
@@ -21,7 +21,7 @@ def is_counter(array: StateArray) -> bool:
     return any(_adds_to(step, array) for step in steps)
 
 
-def _adds_to(step: WorkerStep, array: StateArray) -> bool:
+def _adds_to(step: WorkerAnalysis, array: StateArray) -> bool:
     analysis = step.analysis
     index = next((index for index, other in step.state.items() if other is array), None)
     if index is None or index not in analysis.successors or index in analysis.batch_dims:

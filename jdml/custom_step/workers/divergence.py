@@ -13,7 +13,7 @@ import jax
 from jdml.aggregate.admm_monitor import WATCHED_METRICS, DivergenceMonitor
 from jdml.aggregate.admm_stability import has_hidden_layer
 from jdml.custom_step.analysis.roles import StepAnalysis
-from jdml.custom_step.workers.state_variation import WorkerStep
+from jdml.custom_step.workers.state_variation import WorkerAnalysis
 
 
 @dataclasses.dataclass
@@ -41,7 +41,7 @@ class StepMonitor:
         return has_hidden_layer(analysis.trace.jaxpr, returned_weights)
 
 
-def find_monitors(step: WorkerStep) -> list[StepMonitor]:
+def find_monitors(step: WorkerAnalysis) -> list[StepMonitor]:
     """Returns the monitors for which this step updates every metric that they read."""
     analysis = step.analysis
     indices_by_monitor: dict[DivergenceMonitor, dict[str, int]] = {}

@@ -20,7 +20,7 @@ from jax.sharding import Mesh
 from jdml._internals.axes import binding_axes
 from jdml.aggregate.description import standing_in
 from jdml.compiler.gradient_passes.accumulation.averaging_differences import repeat_batch
-from jdml.custom_step.arguments import FlatStep, StepTrace
+from jdml.custom_step.arguments import FlatUserStep, StepTrace
 from jdml.custom_step.gradient_call import TracedLoss, find_gradient_calls, gradient_p
 from jdml.custom_step.workers.finite_guards import with_agreed_guards
 from jdml.custom_step.workers.shared_loss import SharedLoss
@@ -47,7 +47,7 @@ class LossSharing(NamedTuple):
     num_workers: int
 
 
-class FlatWorkerStep(FlatStep):
+class FlatWorkerStep(FlatUserStep):
     """A step with workers, whose losses the planner can evaluate even if they communicate.
 
     Each of its traces, also the one that is compiled, gets the pass of :mod:`.finite_guards`.
@@ -107,7 +107,7 @@ class FlatWorkerStep(FlatStep):
 
 
 def trace_with_mean_methods(
-    step: FlatStep,
+    step: FlatUserStep,
     types: Sequence[Any],
     mesh: Mesh | None,
     batch_dims: Mapping[int, int],
@@ -117,7 +117,7 @@ def trace_with_mean_methods(
     dims = [batch_dims.get(index) for index in range(len(types))]
     larger = repeat_batch(list(types), dims, times)
     with standing_in(lambda _, updates: jax.lax.pmean(updates, WORKERS)), has_stubs("means"):
-        return FlatStep.trace(step, larger, mesh).jaxpr
+        return FlatUserStep.trace(step, larger, mesh).jaxpr
 
 
 @dataclasses.dataclass(frozen=True, eq=False, repr=False, kw_only=True)

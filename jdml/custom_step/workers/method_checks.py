@@ -16,7 +16,7 @@ import jax.numpy as jnp
 from jdml._typing import PyTree
 from jdml.aggregate.description import MethodDescription, PlacedMethod, recording_updates
 from jdml.custom_step.options import CALLER
-from jdml.custom_step.program import ProgramSignature
+from jdml.custom_step.signature import ProgramSignature
 from jdml.custom_step.workers.step_slices import (
     evaluate_with_gradient,
     make_zeros,

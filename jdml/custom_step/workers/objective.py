@@ -41,7 +41,7 @@ from jdml.compiler.loss_passes.ragged_dot.group import choose_for_ragged_dots, f
 from jdml.compiler.loss_passes.ragged_dot.local_routing import route_locally
 from jdml.custom_step.gradient_call import find_gradient_calls, gradient_p
 from jdml.custom_step.options import CALLER
-from jdml.custom_step.program import ProgramSignature
+from jdml.custom_step.signature import ProgramSignature
 from jdml.custom_step.workers.loss_collectives import trace_with_mean_methods
 from jdml.custom_step.workers.shared_loss import SharedLoss
 from jdml.sharding.mesh import WORKERS

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 
 from jdml.compiler.step_plan import Decision
-from jdml.custom_step.arguments import FlatStep
+from jdml.custom_step.arguments import FlatUserStep
 from jdml.custom_step.meshes import find_given_mesh
 from jdml.custom_step.options import CALLER
 from jdml.custom_step.workers.state_variation import StateArray, get_state_array
@@ -23,7 +23,7 @@ from jdml.train.saving.worker_states import find_worker_state
 
 
 def find_state_in_call(
-    step: FlatStep,
+    step: FlatUserStep,
     call: CallArguments,
     leaves: Sequence[Any],
     mesh: Decision[UserMesh] | None,
@@ -61,7 +61,7 @@ def find_state_in_call(
 
 
 def _find_state_of_other_step(
-    step: FlatStep, call: CallArguments, leaves: Sequence[Any]
+    step: FlatUserStep, call: CallArguments, leaves: Sequence[Any]
 ) -> tuple[Decision[UserMesh] | None, dict[str, StateArray]]:
     """Returns the mesh, and path → array, of a state from another step's ``init``, as in a GAN."""
     args = dict(zip(call.names, join_arguments(call.modules, call.args), strict=True))

@@ -21,14 +21,9 @@ from jdml.aggregate.admm_monitor import WATCHED_METRICS, DivergenceMonitor, make
 from jdml.aggregate.description import MethodDescription
 from jdml.custom_step.analysis.roles import StepAnalysis
 from jdml.custom_step.creation import TracedState
-from jdml.custom_step.program import ProgramSignature
+from jdml.custom_step.signature import ProgramSignature
 from jdml.custom_step.workers.draws import find_per_example_draws
-from jdml.custom_step.workers.variation import (
-    DivergentBranch,
-    Source,
-    Variation,
-    trace_variation,
-)
+from jdml.custom_step.workers.variation import DivergentBranch, Source, Variation, trace_variation
 from jdml.sharding.paths import leaves_with_paths
 from jdml.tracing.dataflow import NO_LABELS, Labels, propagate_labels
 
@@ -41,7 +36,7 @@ class StateArray:
       type: Its type, with the worker dim.
       initial_labels: Why it differs between workers from the start, if it does.
       steps: The steps that use the state. All its arrays share this list, to which
-        :meth:`WorkerStep.register` appends.
+        :meth:`WorkerAnalysis.register` appends.
       methods: The distributed algorithms in the state's optimizers, such as ADMM.
       watched: If it is a metric of ADMM, the monitor that reads it to detect divergence, and the
         name of the metric.
@@ -49,7 +44,7 @@ class StateArray:
 
     type: jax.ShapeDtypeStruct
     initial_labels: Labels
-    steps: list[weakref.ref[WorkerStep]]
+    steps: list[weakref.ref[WorkerAnalysis]]
     methods: list[MethodDescription]
     watched: tuple[DivergenceMonitor, str] | None
 
@@ -61,7 +56,7 @@ _array_by_type_id: dict[int, StateArray] = {}
 def register_state_arrays(traced: TracedState) -> list[StateArray]:
     """Returns the records for the arrays of a new state."""
     computed_labels = iter(trace_variation(traced.jaxpr, []).results)
-    steps: list[weakref.ref[WorkerStep]] = []
+    steps: list[weakref.ref[WorkerAnalysis]] = []
     methods = [init.description for init in traced.inits]
     watched_by_id = _find_watched_metrics(traced)
     for index, array_type in enumerate(traced.types):
@@ -98,7 +93,7 @@ class StateVariation(NamedTuple):
     exchanges_weights: bool
 
 
-class WorkerStep:
+class WorkerAnalysis:
     """A traced step with workers, as a function from the labels of its state to new ones.
 
     Args:
@@ -118,7 +113,7 @@ class WorkerStep:
         """Includes this step in the analysis of the state's later steps, as long as it exists."""
         self._registered_steps.append(weakref.ref(self))
 
-    def list_steps_of_state(self) -> list[WorkerStep]:
+    def list_steps_of_state(self) -> list[WorkerAnalysis]:
         """Returns this step, and the registered ones with the same state."""
         others = (reference() for reference in self._registered_steps)
         return [self, *filter(None, others)]
@@ -138,7 +133,7 @@ class WorkerStep:
         return variation
 
 
-def find_state_variation(steps: list[WorkerStep]) -> StateVariation:
+def find_state_variation(steps: list[WorkerAnalysis]) -> StateVariation:
     """Simulates calls of the steps until the labels are stable, or until a branch diverges."""
     labels = {array: array.initial_labels for step in steps for array in step.state.values()}
     while True:

@@ -16,7 +16,7 @@ import jax.numpy as jnp
 from jax.extend.core import Jaxpr, JaxprEqn
 
 from jdml.custom_step.gradient_call import gradient_p
-from jdml.custom_step.program import ProgramSignature
+from jdml.custom_step.signature import ProgramSignature
 from jdml.custom_step.workers.loss_collectives import has_stubs
 from jdml.tracing.interpret import bind_with_bodies, evaluate
 from jdml.tracing.primitives import OpKind, get_op_kind

@@ -84,7 +84,7 @@ def _clearly_fits(layout: DeviceLayout) -> bool:
 
 @dataclasses.dataclass(frozen=True)
 class _DecoderStep:
-    """The Trainer's step of a job, as a ``PlannedStep``."""
+    """The Trainer's step of a job, as a ``LowerableStep``."""
 
     lower_with: Callable[[MemoryPolicy], jax.stages.Lowered]
     policy: MemoryPolicy

@@ -21,7 +21,7 @@ from jdml.runtime import storage
 _POSSIBLE_RECORD = re.compile(rb"(?=.{4}\x00{4}.{4}\x09)", re.DOTALL)
 
 
-class StoredStep(NamedTuple):
+class LoggedScalars(NamedTuple):
     """The scalars of a step, and the offset in the file at which they begin."""
 
     step: int
@@ -50,18 +50,18 @@ def encode_scalars(step: int, scalars: Mapping[str, float]) -> bytes:
     return _encode(event)
 
 
-def find_last_step(file: Path, limit: int) -> StoredStep | None:
+def find_last_step(file: Path, limit: int) -> LoggedScalars | None:
     """Returns the last step of a file that is at most ``limit``, or None."""
     size, window = storage.size_of(file) or 0, 1 << 14
     while True:
         start = max(size - window, 0)
-        steps: list[StoredStep] = []
+        steps: list[LoggedScalars] = []
         for offset, event in _decode(storage.read_between(file, start, size)):
             if event.step > limit:
                 break
             for value in event.summary.value:
                 if not steps or steps[-1].step != event.step:
-                    steps.append(StoredStep(event.step, start + offset, {}))
+                    steps.append(LoggedScalars(event.step, start + offset, {}))
                 steps[-1].scalars[value.tag] = value.tensor.float_val[0]
         if start == 0 or len(steps) > 1:  # the first step may have begun before the window
             return steps[-1] if steps else None

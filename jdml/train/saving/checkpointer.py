@@ -59,7 +59,7 @@ from jdml.train.saving import folder as folders
 from jdml.train.saving.ancestry import Ancestry
 from jdml.train.saving.background import BackgroundSaves
 from jdml.train.saving.inputs import (
-    PreparedStep,
+    CheckpointedStep,
     ScriptInputs,
     describe_kept_hyperparameters,
     get_train_step,
@@ -249,7 +249,7 @@ class Checkpointer:
 
     def track(
         self,
-        step: PreparedStep,
+        step: CheckpointedStep,
         params: PyTree = None,
         key: jax.Array | int | None = None,
         model_state: PyTree = None,

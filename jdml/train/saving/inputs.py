@@ -43,7 +43,7 @@ _SCHEDULE = "/hyperparams_states/"
 _INITIAL_TREES = {"params": "initial weights", "model_state": "initial model state"}
 
 
-class PreparedStep(Protocol):
+class CheckpointedStep(Protocol):
     """The interface that checkpoints need from a ``TrainStep``, once ``init_state`` was called."""
 
     frozen: tuple[jax.Array, ...]
@@ -81,14 +81,14 @@ class AbstractStepCounter(jax.ShapeDtypeStruct):
     attached to a leaf because ``jax.tree`` functions preserve leaves.
     """
 
-    train_step: PreparedStep
+    train_step: CheckpointedStep
 
-    def __init__(self, like: jax.ShapeDtypeStruct, train_step: PreparedStep) -> None:
+    def __init__(self, like: jax.ShapeDtypeStruct, train_step: CheckpointedStep) -> None:
         super().__init__(like.shape, like.dtype, sharding=like.sharding)
         object.__setattr__(self, "train_step", train_step)
 
 
-def get_train_step(abstract_state: PyTree) -> PreparedStep | None:
+def get_train_step(abstract_state: PyTree) -> CheckpointedStep | None:
     """Returns the step attached to a state from ``init_state.abstract``; None for other trees."""
     counter = getattr(abstract_state, "step", None)
     return counter.train_step if isinstance(counter, AbstractStepCounter) else None
@@ -108,7 +108,7 @@ class ScriptInputs:
 
     def __init__(
         self,
-        step: PreparedStep,
+        step: CheckpointedStep,
         params: PyTree,
         key: jax.Array | int | None,
         model_state: PyTree,
@@ -129,7 +129,7 @@ class ScriptInputs:
         self._frozen_sketches = sketch_arrays(frozen)
         self.settings = step.initial_leaves(_setting_paths(step.abstract_state.opt_state))
 
-    def covers(self, step: PreparedStep) -> bool:
+    def covers(self, step: CheckpointedStep) -> bool:
         """Returns whether these inputs belong to ``step`` and its current frozen weights."""
         return step is self.step and step.frozen is self._frozen_arrays
 
@@ -342,7 +342,7 @@ def _describe_missing_adapters(saved: Json, trained: Json) -> str | None:
     )
 
 
-def _frozen_by_path(step: PreparedStep) -> dict[str, jax.Array]:
+def _frozen_by_path(step: CheckpointedStep) -> dict[str, jax.Array]:
     if not step.frozen:  # there are none, or the step got only their shapes
         return {}
     # The per-worker flags stand in for the trained weights, so only frozen leaves are arrays.

@@ -22,7 +22,7 @@ from jdml.train.saving.best_step import find_best_step
 _log = logging.getLogger(__name__)
 
 
-class ChosenStep(NamedTuple):
+class RewindTarget(NamedTuple):
     """The checkpoint that a restore has chosen, and whether it was given as ``"best"``."""
 
     step: int
@@ -39,18 +39,18 @@ class RewindState:
       has_explained: Whether it has said that a restore was not taken for a rewind.
     """
 
-    choice: ChosenStep | None = None
+    choice: RewindTarget | None = None
     held_step: int = -1
     has_explained: bool = False
 
     def notice_restore(self, given: Any, chosen: int | None, step: int, newest: int) -> None:
         """Records that ``restore(step=given)``, which has meant ``chosen``, has read ``step``."""
         is_best = isinstance(given, str) and given == "best"
-        self.choice = None if chosen is None else ChosenStep(chosen, is_best)
+        self.choice = None if chosen is None else RewindTarget(chosen, is_best)
         if chosen in (None, newest):
             self.held_step = step
 
-    def continue_from(self, choice: ChosenStep) -> None:
+    def continue_from(self, choice: RewindTarget) -> None:
         """Records that the loop trains this restored state, so that its next save rewinds."""
         if self.choice is not None:
             self.choice = choice  # A later restore may have read another step, as a reference.
@@ -63,7 +63,7 @@ class RewindState:
 
     def finish_rewind(self, step: int) -> int | str:
         """Records a rewind to ``step``, and returns the new value of ``rewound_to``."""
-        is_best = self.choice == ChosenStep(step, is_best=True)
+        is_best = self.choice == RewindTarget(step, is_best=True)
         self.held_step = min(self.held_step, step)
         self.choice = None
         return "best" if is_best else step

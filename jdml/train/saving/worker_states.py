@@ -32,7 +32,7 @@ from jdml.sharding.trees.divisibility import count_shards, entry_to_axes
 from jdml.sharding.user_mesh.explicit import with_auto_axes
 from jdml.sharding.user_mesh.roles import UserMesh
 from jdml.train.saving import method_records
-from jdml.train.saving.inputs import PreparedStep
+from jdml.train.saving.inputs import CheckpointedStep
 from jdml.train.saving.leaves import is_below
 from jdml.train.saving.record import Json
 from jdml.train.state import TrainState
@@ -200,7 +200,7 @@ class WorkerState:
         }
 
 
-def describe_step(step: PreparedStep) -> WorkerState:
+def describe_step(step: CheckpointedStep) -> WorkerState:
     """Returns the description of a training step's state."""
     abstract = step.abstract_state
     flags = dict(leaves_with_paths(step.per_worker))

@@ -16,14 +16,14 @@ from jdml._typing import PyTree
 from jdml.aggregate.description import result_trees
 from jdml.sharding.paths import leaves_with_paths
 from jdml.step.layout.offload import fetch_from_host
-from jdml.train.saving.inputs import PreparedStep
+from jdml.train.saving.inputs import CheckpointedStep
 from jdml.train.saving.method_records import find_worker_weights
 from jdml.train.saving.worker_states import describe_step
 from jdml.train.state import TrainState
 from jdml.train.step.last_round import finish_rounds
 
 
-def with_results(step: PreparedStep, state: TrainState) -> tuple[PyTree, PyTree]:
+def with_results(step: CheckpointedStep, state: TrainState) -> tuple[PyTree, PyTree]:
     """Replaces parameters by copies of their results.
 
     Returns:
@@ -59,7 +59,7 @@ def with_results(step: PreparedStep, state: TrainState) -> tuple[PyTree, PyTree]
     )
 
 
-def get_worker_weights(step: PreparedStep, state: TrainState) -> jax.Array | None:
+def get_worker_weights(step: CheckpointedStep, state: TrainState) -> jax.Array | None:
     """Returns the workers' weights in the mean of the parameters; None if they are equal."""
     if not any(x.description.model_weight for x in step.methods):
         return None

@@ -29,7 +29,7 @@ from jdml.sharding.multihost.arrays import spans_all_processes
 from jdml.sharding.platforms import first_device
 from jdml.step.build.program import StepProgram
 from jdml.step.call.planner import StepPlanner
-from jdml.step.explain import ExplainedLoss, ExplainedStep
+from jdml.step.explain import ExplainedLoss, ReportInputs
 from jdml.train.step.function import UpdateFunction
 from jdml.train.step.state_roles import StateShardings
 from jdml.train.task.task import Task
@@ -112,7 +112,7 @@ def describe_search(planner: StepPlanner[UpdateFunction]) -> list[str]:
     return [*describe_rewrites(plan), *lines]
 
 
-def describe_for_report(planner: StepPlanner[UpdateFunction]) -> ExplainedStep:
+def describe_for_report(planner: StepPlanner[UpdateFunction]) -> ReportInputs:
     """Returns what ``explain`` needs to know about a fully planned step."""
     compiled = planner.compile()
     program = compiled.step
@@ -145,7 +145,7 @@ def describe_for_report(planner: StepPlanner[UpdateFunction]) -> ExplainedStep:
     if plan.stages.value is not None:
         specs = jax.tree.map(lambda spec: remove_spec_axes(spec, frozenset({"stage"})), specs)
         lines.append("the table counts all layers, as without stages; a device has only its share")
-    return ExplainedStep(
+    return ReportInputs(
         program=compiled,
         num_examples=task.count_examples(),
         losses=[loss],

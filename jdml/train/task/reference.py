@@ -58,7 +58,7 @@ class OtherInputs(NamedTuple):
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
-class ReferenceStep:
+class TrainerReference:
     """A callable that computes the expected outcome of one training step.
 
     Attributes:

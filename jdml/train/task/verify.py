@@ -54,7 +54,7 @@ from jdml.train.task.declaration import make_config
 from jdml.train.task.loss_call import LossExtras
 from jdml.train.task.model_state import Weights
 from jdml.train.task.planner import TaskPlanner
-from jdml.train.task.reference import ChainMeans, OtherInputs, ReferenceStep, find_means
+from jdml.train.task.reference import ChainMeans, OtherInputs, TrainerReference, find_means
 from jdml.train.task.task import Task
 
 
@@ -188,7 +188,7 @@ class TrainerUnderTest(StepUnderTest):
         task = self._task
         loss = self._state.planner.task.model_loss
         loss_fn = functools.partial(loss.call, training=True)
-        step = ReferenceStep(
+        step = TrainerReference(
             loss.structure,
             self._save_memory(loss_fn) if self._saves_memory else loss_fn,
             task.tracer,

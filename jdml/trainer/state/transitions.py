@@ -157,7 +157,7 @@ def from_checkpoint(
     target_record = (
         newest_record(checkpointer.folder)
         if number is None
-        else frozen.SavedStep.open(checkpointer.folder, number).record
+        else frozen.OpenedCheckpoint.open(checkpointer.folder, number).record
     )
     compares_initial &= not (isinstance(held, HeldTrainState) and held.is_lost)
     initial_digests = held.digests() if compares_initial and isinstance(held, HeldWeights) else {}

@@ -24,7 +24,7 @@ Digests = Mapping[str, int]
 """Digests of weights by their paths in a checkpoint, such as ``params/body/kernel``."""
 
 
-class SavedStep(NamedTuple):
+class OpenedCheckpoint(NamedTuple):
     """One checkpoint in a folder of checkpoints; ``record`` is its JSON metadata."""
 
     folder: Path
@@ -53,14 +53,14 @@ def _make_damage_error(folder: Path, step: int, reason: Exception) -> OSError:
     return OSError(f"{folder / str(step)} is damaged: {reason}. Use another step or another copy.")
 
 
-def find(run: Path, record: Json) -> SavedStep | None:
+def find(run: Path, record: Json) -> OpenedCheckpoint | None:
     """Returns the saved frozen weights whose digests match a checkpoint's ``record``, or None.
 
     If ``record`` is empty, the newest saved weights are returned.
     """
     folder, used = run / "frozen", record.get("inputs", {}).get("frozen", {})
     for number in reversed(reading.agreed_steps(folder)):
-        saved = SavedStep.open(folder, number)
+        saved = OpenedCheckpoint.open(folder, number)
         if not record or saved.record["digests"].items() <= used.items():
             return saved
     return None
@@ -84,7 +84,7 @@ def select(params: PyTree, paths: Collection[str]) -> dict[str, jax.Array]:
     return {path: x for path, x in by_path({"params": params}).items() if path in paths}
 
 
-def restore(saved: SavedStep, params: PyTree) -> PyTree:
+def restore(saved: OpenedCheckpoint, params: PyTree) -> PyTree:
     """Returns ``params`` with the saved frozen weights filled in.
 
     Raises:

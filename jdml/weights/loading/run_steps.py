@@ -8,11 +8,11 @@ from jdml.runtime.messages import all_gather, run_on_rank0
 from jdml.train.saving import folder as folders
 from jdml.train.saving.best_step import find_best_step, find_improved_metrics
 from jdml.train.saving.reading import agreed_steps, newest_record, retry_if_removed
-from jdml.weights.loading.frozen import SavedStep
+from jdml.weights.loading.frozen import OpenedCheckpoint
 from jdml.weights.loading.runs import StepChoice
 
 
-def find_checkpoint(path: Path, step: StepChoice) -> SavedStep | None:
+def find_checkpoint(path: Path, step: StepChoice) -> OpenedCheckpoint | None:
     """Returns the requested checkpoint, or None if ``path`` contains no checkpoints.
 
     ``path`` may be a run's folder, a folder of steps such as its ``best``, or a step's folder.
@@ -44,7 +44,7 @@ def find_checkpoint(path: Path, step: StepChoice) -> SavedStep | None:
         raise FileNotFoundError(
             f"load: {path} has no {wanted}; its steps are {steps}. Pass one as step=."
         )
-    return SavedStep.open(*matching[-1])
+    return OpenedCheckpoint.open(*matching[-1])
 
 
 def _select_best(available: Sequence[tuple[Path, int]]) -> list[tuple[Path, int]]:

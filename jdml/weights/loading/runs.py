@@ -27,15 +27,10 @@ from jdml.train.saving.trained_model import TrainedModel, find_results, has_cust
 from jdml.train.step.moving_average import MovingAverage
 from jdml.train.step.step_number import STEP
 from jdml.weights.loading import frozen
-from jdml.weights.loading.frozen import SavedStep
+from jdml.weights.loading.frozen import OpenedCheckpoint
 from jdml.weights.loading.loop_names import LoopNames
 from jdml.weights.loading.on_devices import convert_on_devices, get_stored_sharding
-from jdml.weights.loading.source import (
-    TensorInfo,
-    TensorRequest,
-    WeightSource,
-    group_requests,
-)
+from jdml.weights.loading.source import TensorInfo, TensorRequest, WeightSource, group_requests
 from jdml.weights.loading.training_state import find_training_state
 from jdml.weights.names import NamedLeaf
 from jdml.weights.translation import TensorTranslation
@@ -64,7 +59,7 @@ class CheckpointSource(WeightSource):
 
     def __init__(
         self,
-        saved: SavedStep,
+        saved: OpenedCheckpoint,
         ema: bool | None,
         model_leaves: Sequence[NamedLeaf],
         translation: TensorTranslation | None,
@@ -209,7 +204,7 @@ class CheckpointSource(WeightSource):
         return get(average or value)
 
 
-def _get_notes(saved: SavedStep) -> list[str]:
+def _get_notes(saved: OpenedCheckpoint) -> list[str]:
     """Returns messages for a user who may expect other weights than this checkpoint gives."""
     notes = []
     folder = folders.absolute(saved.folder)
@@ -227,7 +222,7 @@ def _get_notes(saved: SavedStep) -> list[str]:
     return notes
 
 
-def _check_worker_weights(saved: SavedStep) -> None:
+def _check_worker_weights(saved: OpenedCheckpoint) -> None:
     """Raises if the record does not say which parameters of a custom step have weighted workers."""
     methods = read_saved_methods(saved.record)
     is_weighted = any(x.field_paths(x.model_weight) for x in methods)
@@ -238,7 +233,7 @@ def _check_worker_weights(saved: SavedStep) -> None:
         )
 
 
-def _find_per_worker_paths(saved: SavedStep) -> frozenset[str]:
+def _find_per_worker_paths(saved: OpenedCheckpoint) -> frozenset[str]:
     """Returns the paths of the leaves with a leading dim of workers; a best model has none."""
     record = saved.record
     may_have_workers = "step" in record["leaves"] or has_custom_workers(record)

@@ -13,7 +13,8 @@ import jdml
 from jdml.aggregate import consensus_admm, mean_gradients
 from jdml.communicate import error_feedback
 from jdml.communicate.codecs import int8
-from jdml.custom_step import planned_gradient, program
+from jdml.custom_step import function as program
+from jdml.custom_step import planned_gradient
 from jdml.custom_step.planned_gradient import PlannedGradient
 from jdml.tracing.walk import rewrite_jaxpr
 from tests.custom_step import mesh_programs

@@ -11,7 +11,7 @@ import pytest
 import jdml
 from jdml.aggregate import consensus_admm
 from jdml.communicate.codecs import int8
-from jdml.custom_step import program
+from jdml.custom_step import function as program
 from jdml.custom_step.planned_gradient import PlannedGradient
 from jdml.custom_step.verify.step_under_test import CustomStepUnderTest
 from jdml.step.verify import comparison, layout, memory, verifier

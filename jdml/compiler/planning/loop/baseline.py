@@ -14,7 +14,7 @@ from jdml.compiler.planning.chunking import CHUNK_COUNTS, FASTEST_CHUNK_COUNT
 from jdml.compiler.planning.costs import TaskCosts
 from jdml.compiler.planning.loop.candidates import Estimate
 from jdml.compiler.planning.mesh import plan_to_layout
-from jdml.compiler.planning.planned_step import PlannedStep
+from jdml.compiler.planning.planned_step import LowerableStep
 from jdml.compiler.step_plan import MemoryPolicy, StepPlan
 from jdml.compiler.task import LossTask
 from jdml.runtime.optimizing import traced_without_optimizations
@@ -37,7 +37,7 @@ class Baseline:
 
     def __init__(
         self,
-        build: Callable[[MemoryPolicy], PlannedStep],
+        build: Callable[[MemoryPolicy], LowerableStep],
         mesh: Mesh,
         task: LossTask,
         plan: StepPlan,

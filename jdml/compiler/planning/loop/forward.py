@@ -19,7 +19,7 @@ from jdml.compiler.options import PlanOptions
 from jdml.compiler.planning.loop.candidates import Candidate, Estimate, Measurements, Tier
 from jdml.compiler.planning.loop.measure import FATAL_ERRORS, lower_in_all
 from jdml.compiler.planning.loop.single import SingleStepSpace
-from jdml.compiler.planning.planned_step import PlannedStep
+from jdml.compiler.planning.planned_step import LowerableStep
 from jdml.compiler.step_plan import MemoryPolicy
 from jdml.runtime.wording import format_bytes
 
@@ -55,7 +55,7 @@ class ForwardSpace(SingleStepSpace):
 
     def __init__(
         self,
-        build: Callable[[MemoryPolicy], PlannedStep],
+        build: Callable[[MemoryPolicy], LowerableStep],
         mesh: Mesh,
         options: PlanOptions,
         budget: MemoryBudget,

@@ -8,7 +8,7 @@ from jdml.compiler.costs.chips.device_memory import MemoryBudget
 from jdml.compiler.options import PlanOptions
 from jdml.compiler.planning.loop.candidates import Candidate, Estimate, Tier
 from jdml.compiler.planning.loop.single import SingleStepSpace
-from jdml.compiler.planning.planned_step import PlannedStep
+from jdml.compiler.planning.planned_step import LowerableStep
 from jdml.compiler.step_plan import MemoryPolicy
 
 
@@ -24,7 +24,7 @@ class ListedSpace(SingleStepSpace):
 
     def __init__(
         self,
-        build: Callable[[MemoryPolicy], PlannedStep],
+        build: Callable[[MemoryPolicy], LowerableStep],
         mesh: Mesh,
         options: PlanOptions,
         policy: MemoryPolicy,

@@ -17,7 +17,7 @@ from jdml.compiler.costs.schedule.estimate import can_estimate, replay_schedule
 from jdml.compiler.gradient_passes.auto_sharding.traffic import total_bytes
 from jdml.compiler.options import PlanOptions
 from jdml.compiler.planning.loop.candidates import Measurement
-from jdml.compiler.planning.planned_step import PlannedStep
+from jdml.compiler.planning.planned_step import LowerableStep
 from jdml.runtime.exit_on_failure import JobError
 from jdml.runtime.messages import PeerError, all_gather
 from jdml.runtime.wording import summarize_error
@@ -31,7 +31,7 @@ FATAL_ERRORS = (Warning, JobError, PeerError)
 """The errors that end a search, because no other candidate would fare better."""
 
 
-def lower_in_all(step: PlannedStep) -> None:
+def lower_in_all(step: LowerableStep) -> None:
     """Lowers a step without the options that any process rejects. Every process must call this."""
     if step.xla_options is not None:
         step.xla_options.drop_in_all()
@@ -52,7 +52,7 @@ class Outcome:
 
 
 def measure(
-    build: Callable[[], PlannedStep],
+    build: Callable[[], LowerableStep],
     mesh: Mesh,
     options: PlanOptions,
     limit_bytes: float,

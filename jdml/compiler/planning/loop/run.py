@@ -14,17 +14,12 @@ from jax.sharding import Mesh
 
 from jdml.compiler.fallback import warn_of_fallback
 from jdml.compiler.options import PlanOptions
-from jdml.compiler.planning.loop.candidates import (
-    Candidate,
-    Measurement,
-    Measurements,
-    SearchSpace,
-)
+from jdml.compiler.planning.loop.candidates import Candidate, Measurement, Measurements, SearchSpace
 from jdml.compiler.planning.loop.losers import record_loser
 from jdml.compiler.planning.loop.measure import FATAL_ERRORS, Outcome, measure
 from jdml.compiler.planning.loop.propose import choose, propose, select_measurements, select_space
 from jdml.compiler.planning.memory_errors import StepTooLargeError
-from jdml.compiler.planning.planned_step import PlannedStep
+from jdml.compiler.planning.planned_step import LowerableStep
 from jdml.compiler.step_plan import LosingCandidate, MemoryPolicy
 from jdml.runtime.deep_calls import with_stack_room
 from jdml.runtime.messages import PeerError
@@ -46,7 +41,7 @@ class StepSpace(SearchSpace):
     has_rivals = False
 
     @abc.abstractmethod
-    def build(self, candidate: Candidate) -> PlannedStep:
+    def build(self, candidate: Candidate) -> LowerableStep:
         """Returns a candidate's program; always the same one, so that it compiles once."""
 
     @abc.abstractmethod

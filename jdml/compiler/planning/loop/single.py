@@ -13,7 +13,7 @@ from jdml.compiler.fallback import has_optimizations
 from jdml.compiler.options import PlanOptions
 from jdml.compiler.planning.loop.candidates import Candidate, Estimate, Measurements, Tier
 from jdml.compiler.planning.loop.run import StepSpace
-from jdml.compiler.planning.planned_step import PlannedStep
+from jdml.compiler.planning.planned_step import LowerableStep
 from jdml.compiler.step_plan import MemoryPolicy
 from jdml.runtime.wording import format_bytes
 
@@ -32,7 +32,7 @@ class SingleStepSpace(StepSpace):
 
     def __init__(
         self,
-        build: Callable[[MemoryPolicy], PlannedStep],
+        build: Callable[[MemoryPolicy], LowerableStep],
         mesh: Mesh,
         options: PlanOptions,
         policy: MemoryPolicy,
@@ -66,7 +66,7 @@ class SingleStepSpace(StepSpace):
     def estimate(self, candidate: Candidate) -> Estimate:
         return Estimate(0, 0, 1)
 
-    def build(self, candidate: Candidate) -> PlannedStep:
+    def build(self, candidate: Candidate) -> LowerableStep:
         return self._build(candidate.policy)
 
     def get_mesh(self, candidate: Candidate) -> Mesh:

@@ -18,7 +18,7 @@ from jdml.compiler.planning.loop.candidates import Candidate, Estimate, Measurem
 from jdml.compiler.planning.loop.propose import choose
 from jdml.compiler.planning.loop.run import Choice, StepSpace
 from jdml.compiler.planning.mesh_search import list_rival_meshes, plan_mesh
-from jdml.compiler.planning.planned_step import PlannedStep
+from jdml.compiler.planning.planned_step import LowerableStep
 from jdml.compiler.step_plan import Decision, MemoryPolicy, StepPlan, fits_by_estimate, is_in_doubt
 from jdml.runtime.messages import PeerError
 from jdml.runtime.wording import format_bytes
@@ -193,7 +193,7 @@ class TrainingSpace(StepSpace):
     def make_candidate(self, policy: MemoryPolicy) -> Candidate:
         return super().make_candidate(policy)._replace(mesh=self.first.mesh.shape_tuple)
 
-    def build(self, candidate: Candidate) -> PlannedStep:
+    def build(self, candidate: Candidate) -> LowerableStep:
         return self.get_baseline(candidate).build(candidate.policy)
 
     def get_mesh(self, candidate: Candidate) -> Mesh:

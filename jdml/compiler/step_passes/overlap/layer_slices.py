@@ -48,7 +48,7 @@ def is_layer_exchange(equation: JaxprEqn) -> bool:
     return is_scan and LAYER_EXCHANGE_SCOPE in get_name_stack(equation)
 
 
-class _Step(NamedTuple):
+class _SlicedEquation(NamedTuple):
     equation: JaxprEqn
     operand_dims: OperandDims
 
@@ -67,7 +67,7 @@ class LayerSlice:
 
     def __init__(self, equations: Sequence[JaxprEqn], wanted: Mapping[Var, int]) -> None:
         self._dims = dict(wanted)
-        self._steps: list[_Step] = []
+        self._steps: list[_SlicedEquation] = []
         self.whole_inputs: list[Var] = []
         for equation in reversed(equations):
             if all(result in self._dims for result in equation.outvars):
@@ -84,7 +84,7 @@ class LayerSlice:
         operands = [(x, dim) for x, dim in pairs if isinstance(x, Var)]
         if any(dim is not None and self._dims.get(x, dim) != dim for x, dim in operands):
             return  # Another equation has its layers in another dim of this operand.
-        self._steps.append(_Step(equation, operand_dims))
+        self._steps.append(_SlicedEquation(equation, operand_dims))
         self._dims.update((x, dim) for x, dim in operands if dim is not None)
         self.whole_inputs += [x for x, dim in operands if dim is None]
 
