@@ -12,6 +12,7 @@ An unknown primitive is assumed to compute new values that depend on all of its 
 
 from collections.abc import Hashable, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -31,11 +32,8 @@ from jdml.tracing.walk import get_bodies, get_frames
 
 _MARKED: Labels = frozenset({"marked"})
 
-_PASS_THROUGH_PRIMITIVES = ("copy", "stop_gradient", "transpose")
-"""Primitives that Flax's transforms apply to variables that they only forward.
-
-A ``vmap`` or ``scan`` over a dim other than 0 transposes a variable and later transposes it back.
-"""
+_PASS_THROUGH_PRIMITIVES = ("copy", "stop_gradient")
+"""Primitives that Flax's transforms apply to variables that they only forward."""
 
 
 def find_dependent_results(
@@ -64,7 +62,8 @@ def find_dependent_results(
 def find_forwarded_arguments(jaxpr: Jaxpr) -> list[int | None]:
     """Returns, for each result, the index of the argument that it returns unchanged, or None.
 
-    Arguments are followed through calls, loops and branches.
+    Arguments are followed through calls, loops and branches, and through transposes that are later
+    undone, as around a ``vmap`` or ``scan`` over a dim other than 0.
     """
 
     def merge_branches(*alternatives: Sequence[Labels]) -> list[Labels]:
@@ -89,6 +88,8 @@ def find_forwarded_arguments(jaxpr: Jaxpr) -> list[int | None]:
             return None
         if kind is OpKind.ANNOTATION or get_primitive_name(equation) in _PASS_THROUGH_PRIMITIVES:
             return operands[: len(equation.outvars)]
+        if get_primitive_name(equation) == "transpose":
+            return [frozenset(_transpose(label, params["permutation"]) for label in operands[0])]
         return [_MARKED] * len(equation.outvars)
 
     # Label each argument with its index. The rule labels computed values with _MARKED.
@@ -96,6 +97,22 @@ def find_forwarded_arguments(jaxpr: Jaxpr) -> list[int | None]:
     return [
         index_by_label.get(labels) for labels in propagate_labels(jaxpr, list(index_by_label), rule)
     ]
+
+
+class _Transposed(NamedTuple):
+    """The label of an array whose dims are permuted."""
+
+    label: Hashable
+    permutation: tuple[int, ...]
+
+
+def _transpose(label: Hashable, permutation: Sequence[int]) -> Hashable:
+    """Returns the label after a transpose, which cancels an earlier one that it inverts."""
+    if isinstance(label, _Transposed) and len(label.permutation) == len(permutation):
+        permutation = [label.permutation[dim] for dim in permutation]
+        label = label.label
+    is_identity = list(permutation) == sorted(permutation)
+    return label if is_identity else _Transposed(label, tuple(permutation))
 
 
 class ValueNumbering:

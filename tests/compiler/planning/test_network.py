@@ -158,9 +158,9 @@ def test_a_large_batch_keeps_its_pipeline(searches):
     for run, best in zip((small, large), searches, strict=True):
         assert f"with {best.layout.micro_batches} micro-batches" in run.output.getvalue()
     # A shorter batch must not fall back to few and large micro-batches.
-    built = large.trainer._state.planner.current
-    pipeline = built.plan.stages.value
-    shorter = pipeline.for_batch(built.task.params, built.task.model_state, make_batch(1600))
+    planner = large.trainer._state.planner
+    pipeline = planner.plan.stages.value
+    shorter = pipeline.for_batch(planner.task.params, planner.task.model_state, make_batch(1600))
     assert 1600 / shorter.micro_batches <= 2048 / pipeline.micro_batches
 
 

@@ -113,11 +113,11 @@ def test_a_known_choice_gives_the_same_step_without_a_search_while_it_fits(monke
         return trainer._state.planner
 
     first = planner({})
-    assert first.current.plan.policy == (1, (1, "none", "full"), 16, False, True, False)
+    assert first.plan.policy == (1, (1, "none", "full"), 16, False, True, False)
     monkeypatch.setattr(TracedRun, "__post_init__", mock.Mock(side_effect=LookupError("estimated")))
     again = planner(first.record)
     assert again.record == first.record
-    assert again.current.lower().as_text() == first.current.lower().as_text()
+    assert again.example.program.lower().as_text() == first.example.program.lower().as_text()
     with pytest.raises(LookupError, match="estimated"):
         planner(first.record | {"size": 6e5, "min_budget": 6e5})
 

@@ -76,7 +76,7 @@ def test_steps_are_local_or_a_line_says_why_not(name):
     console = Console(file=io.StringIO(), width=400)
     trainer = make(program, optimizer, console=console, **TWO | options)
     said = console.file.getvalue()
-    assert trainer._state.planner.current.step.local_steps == (expected is True)
+    assert trainer._state.planner.example.program.function.config.local_steps == (expected is True)
     assert ("exchange nothing, not even" in said) == (expected is True)
     waits = [line for line in said.splitlines() if "wait for each other" in line]
     assert [x.endswith(expected.value) for x in waits] == [True] * isinstance(expected, SyncReason)
