@@ -1,9 +1,6 @@
 """Flattens the arguments of a step, and traces the step as a function of those arrays.
 
-The other modules refer to an array of the arguments by its index in this flat list of *leaves*.
-
-With ``workers=``, each data-parallel replica has its own state, along a leading *worker dim*. The
-*user's mesh* may have any axis names and types; jdml plans on a copy with its standard Auto axes.
+The other modules refer to an array of the arguments by its index in this flat list of leaves.
 """
 
 import contextlib

@@ -1,13 +1,12 @@
 """The path that one call of a compiled step takes, for ``jdml.jit`` and ``jit_step``.
 
-1. The arguments are flattened to a list of arrays, the *leaves*.
-2. The cache gives the *runner* that calls the program for their shapes. If there is none, the step
-   is planned first. A repeated call takes a shorter way to its runner (see ``fast_path``).
+1. The arguments are flattened to a list of arrays, the leaves.
+2. The cache gives the runner for their shapes. If there is none, the step is planned first. A
+   repeated call takes a shorter way to its runner (see ``fast_path``).
 3. In a job with several processes, their batches are joined, and their state is made equal.
 4. The runner moves the leaves to the mesh, calls the program, and rebuilds the user's results.
 
-With ``workers=``, each data-parallel replica (*worker*) has its own state, and the optimizer runs a
-distributed algorithm such as local SGD, which may communicate only every few steps.
+With ``workers=``, the optimizer's method may communicate only every few steps, as local SGD does.
 """
 
 import functools

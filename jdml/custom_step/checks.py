@@ -1,8 +1,6 @@
 """Reports misuse of ``jdml.jit``: options without effect, wasteful meshes and wrong arguments.
 
-A *site* is a loss on a batch that ``jdml.value_and_grad`` differentiates. With ``workers=``, each
-data-parallel replica has its own copy of the state, along a leading *worker dim*. A step is planned
-again for new shapes, so some checks apply only to its first plan.
+A step is planned again for new shapes, so some checks apply only to its first plan.
 """
 
 import dataclasses

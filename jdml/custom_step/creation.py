@@ -3,9 +3,6 @@
 ``TracedState`` traces the user's function without allocating its results. Once the step has been
 planned for their types, ``PlannedState`` runs that trace with the planned shardings.
 
-With ``workers=``, each data-parallel replica has its own state, along a leading *worker dim*. A
-*method* is the distributed algorithm in the optimizer that combines these copies, such as ADMM.
-
 An *index* counts the arrays of the flattened state. A *step index* counts all of the step's
 leaves, which include the batch.
 """

@@ -7,7 +7,7 @@ array that is loaded directly into the state passes through none, and so exists 
     runs:    w = read(source);  b, ema = jit(lambda w: (zeros, copy(w)))(w)     # b is skipped
 
 A load takes the initial arrays as operands, and *skips* those that it does not replace: they keep
-their initial values. With ``workers=``, the state has one copy per replica, along a *worker dim*.
+their initial values. With ``workers=``, the state has a worker dim.
 """
 
 import functools

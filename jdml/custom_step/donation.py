@@ -1,8 +1,7 @@
 """Advises which arguments to donate: those that the step updates, and none that it only reads.
 
-A *leaf* is an array of the step's flattened arguments, and its *successor* is the result that has
-its type and place. That need not be its new value: in ``grads = step(params, batch)``, the
-gradients succeed the parameters, which the caller still needs.
+A leaf's successor is recognized by its type and place, so it need not be the leaf's new value: in
+``grads = step(params, batch)``, the gradients succeed the parameters, which the caller still needs.
 """
 
 from collections.abc import Collection

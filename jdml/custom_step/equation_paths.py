@@ -2,8 +2,7 @@
 
 JAX traces a jitted function once for each shape, so all calls of ``jax.random.normal(key, (8,))``
 share one inner equation. Only its *path* tells the calls apart. Unlike those of
-``jdml.tracing.walk``, these paths also lead into the loss of a *gradient call*, the equation in
-which ``jdml.value_and_grad`` records it.
+``jdml.tracing.walk``, these paths also lead into the loss of a gradient call.
 """
 
 import dataclasses

@@ -1,9 +1,9 @@
 """The fast path of a ``jdml.jit`` step, for calls that differ from earlier ones only in values.
 
-An ordinary call splits its NNX objects, classifies all other leaves, and searches for the *runner*,
-the object that calls the compiled program. The fast path remembers the result of that search. It
-still reads all arguments in every call, and compares them with the runner's cache key. So it does
-not rely on objects' identities, keeps none alive, and leaves any other call to the ordinary path.
+An ordinary call splits its NNX objects, classifies all other leaves, and searches for the runner.
+The fast path remembers the result of that search. It still reads all arguments in every call, and
+compares them with the runner's cache key. So it does not rely on objects' identities, keeps none
+alive, and leaves any other call to the ordinary path.
 
 Both paths run the program through the same code, so the processes of a job need not agree on one.
 JAX's configuration is no part of the comparison, because the runner calls a ``jax.jit`` function,

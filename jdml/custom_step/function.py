@@ -8,9 +8,7 @@ gradients.
 The pass ``gradient_calls`` calls back into this module. It treats the code outside of the remaining
 calls as a function without gradients, and then replaces each call with its ``PlannedGradient``.
 
-A *gradient call* is the equation in which ``jdml.value_and_grad`` records its loss. A *leaf* is an
-array of the step's flattened arguments, and its *successor* is the result that holds its new value.
-A *worker* is a data-parallel replica with its own state, *stacked* along a leading *worker dim*.
+With ``workers=``, the workers' copies of the state are *stacked* along the worker dim.
 """
 
 import functools

@@ -1,4 +1,4 @@
-"""The *gradient call*, a primitive that postpones differentiation until ``jdml.jit`` has a plan::
+"""The gradient call, a primitive that postpones differentiation until ``jdml.jit`` has a plan::
 
     *grads, loss, *aux = jdml_gradient[loss=TracedLoss](*params, *closed_over)
 

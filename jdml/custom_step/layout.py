@@ -1,11 +1,10 @@
 """The first phase of planning a custom step: its mesh, its specs, and the kernels of its losses.
 
 The compiler's planner chooses the mesh for the loss that reads the most weights. Nothing is
-compiled. With ``workers=``, this module plans one data-parallel replica on that replica's devices.
+compiled. With ``workers=``, this module plans one worker on that worker's devices.
 
-A *leaf* is an array among the step's flattened arguments, and a *site* is a call of ``jdml.grad``.
-A *task* describes a site's loss to the planner. *Merging* moves code that feeds a loss, such as a
-teacher network, into that loss, so that it gets the same micro-batches.
+*Merging* moves code that feeds a loss, such as a teacher network, into that loss, so that it gets
+the same micro-batches.
 """
 
 import dataclasses

@@ -13,8 +13,7 @@ are updated by one part after the other. Results with a value for each example a
 With ``micro_batches=``, a pipeline divides each iteration of that loop further. Its parts run at
 the same time, and so their updates are averaged (``PipelinedPartLoss``).
 
-A *site* is a call of ``jdml.grad`` whose flat *operands* are classified as weights, batch and
-*shared* arrays. The *outputs* of its loss are ``[loss, *aux]``.
+The *outputs* of a site's loss are ``[loss, *aux]``.
 """
 
 import dataclasses

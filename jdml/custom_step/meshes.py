@@ -1,8 +1,7 @@
 """Decides whether a ``jdml.jit`` step runs on a mesh of the user's, or on a planned one.
 
-The user's mesh may have any axis names and types, but jdml's passes need Auto axes that are named
-for their *roles*, such as ``data`` or ``model``. So the step runs on the *planner's mesh*: the same
-devices with such axes. A ``UserMesh`` pairs the two.
+The compiler's passes need Auto axes with jdml's names, such as ``data`` or ``model``. So even a
+step with a mesh of the user's runs on the planner's mesh.
 """
 
 import contextlib

@@ -1,7 +1,7 @@
 """Describes the plan of a ``jdml.jit`` step, in log messages and in the report of ``explain``.
 
 Planning has two phases: the first chooses the mesh and the shardings, and the second makes the step
-fit in memory. A *site* is a call of ``jdml.grad``, and *outer* code is outside of all its losses.
+fit in memory. *Outer* code is outside of all the step's losses.
 """
 
 import collections

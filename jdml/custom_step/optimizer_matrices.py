@@ -2,8 +2,6 @@
 
 This module finds the operations, and ``jdml.compiler.step_passes.whole_matrices`` rewrites them.
 They are those that read no examples, unlike the matmuls of a target network.
-
-A *gradient call* is the equation in which ``jdml.value_and_grad`` records its loss.
 """
 
 import functools

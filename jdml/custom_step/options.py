@@ -1,7 +1,7 @@
 """The validated arguments of ``jdml.jit``, which are passed to every phase of planning a step.
 
-``WORKERS`` is the name of the data-parallel mesh axis, ``"data"``. With ``workers=``, each replica
-on that axis has its own state, along a leading *worker dim*. A *codec* compresses gradients.
+``WORKERS`` is the name of the data-parallel mesh axis, ``"data"``. With ``workers=``, each position
+on that axis is a worker.
 """
 
 import dataclasses

@@ -1,11 +1,11 @@
 """Finds the batch of a call before processes join it or workers divide it.
 
 Each process passes its own examples, which are *joined* into one global batch. With ``workers=``,
-that batch is *divided* among replicas that each run the step. Both change the shapes that the step
-sees, so a wrong guess would change its result. An ambiguous batch is therefore an error.
+that batch is *divided* among the workers, which each run the step. Both change the shapes that the
+step sees, so a wrong guess would change its result. An ambiguous batch is therefore an error.
 
-A *leaf* is an array among the flattened arguments, and is identified by its index. ``state`` holds
-the leaves of which each worker has its own copy. ``step.given_dims`` is the user's ``sample_dims``.
+``state`` holds the leaves of which each worker has its own copy. ``step.given_dims`` is the user's
+``sample_dims``.
 """
 
 import contextlib

@@ -4,7 +4,7 @@
 losses, and is planned again for each shape of its batch. Only the largest loss of the first plan
 must suit the user's options. Any other may run without them, on the same sharded weights.
 
-A *task* describes one loss to the planner. ``fsdp_codec`` compresses FSDP's communication.
+``fsdp_codec`` compresses FSDP's communication.
 """
 
 import dataclasses

@@ -8,9 +8,8 @@ The *passes* rewrite the loss, ``LossGradient`` differentiates, shards and accum
 converts between their arguments and the flat operands of the call. In float16, ``ScaledGradient``
 takes the place of the Trainer's stored loss scale.
 
-A *gradient call* is the equation in which ``jdml.value_and_grad`` records its loss. Its operands
-are the weights, the batch, and *shared* arrays that are neither, such as random keys. These pass as
-the model state of the Trainer's signature, and the loss's auxiliary results return in its place.
+The call's shared operands, such as random keys, pass as the model state of the Trainer's signature,
+and the loss's auxiliary results return in its place.
 
 With ``workers=``, each position on the axis ``data`` (``WORKERS``) runs the step by itself. With
 ``loss_per_part=True``, each micro-batch is a *part* that has a separate loss (``LossInParts``).

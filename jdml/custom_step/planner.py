@@ -3,10 +3,9 @@
 The step is traced more than once if a process passes only its share of the batch, or if workers
 divide it, because only a trace shows which arguments are the batch.
 
-A *worker* is a data-parallel replica with its own copy of the state. The copies are *stacked* along
-a leading *worker dim*. A *reading* is one choice of which data is the batch; a few steps allow two.
-The *user's mesh* may have any axis names and types. If these are not jdml's standard Auto axes, it
-*needs translation* to the *planner's mesh*, which has the same devices.
+The workers' state is *stacked* if it has a worker dim. A *reading* is one choice of which data is
+the batch; a few steps allow two. If the user's mesh does not have jdml's standard Auto axes, it
+*needs translation* to the planner's mesh.
 """
 
 import contextlib

@@ -5,13 +5,10 @@ functions in ``planner`` compute a single plan. ``StepPlans`` passes them what e
 decided, and logs what is new. Planning has two phases:
 
 1. ``plan_call`` plans for arguments that exist, and ``plan_state`` for a state that ``step.init``
-   is about to create. Both cache a *runner*, the object that calls the planned program.
+   is about to create. Both cache a runner.
 2. ``plan_memory`` lets the runner's ``StepPlanner`` compile the program, once that is needed. It
    may revise a mesh that the first phase has just chosen, so a first call runs it before its
    arguments move to that mesh.
-
-*Leaves* are the arrays of the flattened arguments. With ``workers=``, each data-parallel replica
-(*worker*) has its own copy of the state, and *methods* such as local SGD synchronize the copies.
 """
 
 import contextlib

@@ -1,8 +1,7 @@
 """The part of a ``jdml.jit`` call that only a job with several processes needs.
 
 Before the call, the processes' batches are joined and their state is made equal. After it, scalars
-may be replicated. A *leaf* is an array of the flattened arguments, and its *successor* is the
-result that looks like its new value. A *worker* is a data-parallel replica with its own state.
+may be replicated.
 """
 
 import collections

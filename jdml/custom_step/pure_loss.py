@@ -4,8 +4,8 @@
 apply the updates to the user's objects.
 
 The loss runs on copies. NNX objects (*nodes*) are copied together, so that they keep sharing
-variables. *Bare* variables, those in a plain pytree such as an ``nnx.State``, are copied as
-pytrees. In NNX's tree mode (``graph=False``), all variables are bare.
+variables. Bare variables are copied as pytrees. In NNX's tree mode (``graph=False``), all variables
+are bare.
 """
 
 import sys

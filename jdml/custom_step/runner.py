@@ -1,8 +1,7 @@
 """Runs one compiled program of a step: moves the arguments to its shardings, and rebuilds results.
 
 ``calling`` gets a runner from ``runner_cache``, and then uses ``place``, ``run`` and ``finish``.
-The caller's arrays are on the user's mesh. The program runs on the planner's, which has the same
-devices, but Auto axes with standard names such as "data" and "fsdp".
+The caller's arrays are on the user's mesh. The program runs on the planner's mesh.
 """
 
 import functools
@@ -44,7 +43,7 @@ class _MovedWeight(NamedTuple):
 
 
 class StepRunner:
-    """Calls one program. A *leaf* is an array of the flattened arguments.
+    """Calls one program.
 
     Args:
       signature: The types and shardings of the program's inputs and outputs.

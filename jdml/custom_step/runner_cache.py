@@ -1,9 +1,9 @@
 """Finds the program that a ``jdml.jit`` step has already planned for a call's arguments.
 
-A *runner* calls one planned program. The cache selects it in three stages:
+The cache selects a runner in three stages:
 
 1. by the *structure* of the arguments: their pytree structure and their static values;
-2. by the *types* (shapes and dtypes) of their arrays, the *leaves*;
+2. by the *types* (shapes and dtypes) of their leaves;
 3. by the sharding of the state, because a state that the user has resharded needs a new plan.
 
 Each structure also has a ``FastPath``, which remembers the results of these lookups, so that a

@@ -8,11 +8,7 @@
 6. the spec of a weight of the same shape, also for a stack of its copies;
 7. inference on the whole step for other state, and replication for the rest.
 
-A *leaf* is an array among the step's flattened arguments. Arrays that the step combines
-elementwise, such as a weight and its Adam moments, have the same *dims key*.
-
-The user's specs name the axes of the user's mesh. The chosen specs are for the planner's mesh,
-which has the same devices, but standard axis names such as "data" and "fsdp".
+The user's specs name the axes of the user's mesh. The chosen specs are for the planner's mesh.
 """
 
 import functools

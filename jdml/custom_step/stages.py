@@ -2,7 +2,7 @@
 
 Both are instances of JAX's classes. The lowered step describes the user's arguments. The compiled
 one describes its executable, which JAX may serialize, and whose arguments are two flat lists of
-arrays (*leaves*): the donated ones and the others.
+leaves: the donated ones and the others.
 """
 
 import copy

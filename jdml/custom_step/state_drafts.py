@@ -1,7 +1,6 @@
 """Chooses the number of workers for the state of ``step.init`` or ``step.restore``.
 
-With ``workers=``, each index of the mesh axis "data" is a *worker* that trains its own copy of the
-state. The state's shapes depend on their number, so each candidate is traced and planned as a
+The state's shapes depend on the number of workers, so each candidate is traced and planned as a
 *draft*. A draft has no effect on the step until ``StepPlans`` accepts it.
 """
 

@@ -2,8 +2,6 @@
 
 ``zero=`` shards the optimizer's state, and possibly the parameters, over the batch axes (ZeRO).
 ``optimizer_memory=`` can keep the optimizer's state in host memory between steps.
-
-A *leaf* is an array among the step's flattened arguments, and is identified by its index.
 """
 
 from collections.abc import Sequence

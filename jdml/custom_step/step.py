@@ -2,9 +2,6 @@
 
 Its base class has ``__call__``, and two helpers. ``_plans`` *plans* a call: it chooses the mesh and
 the shardings, and compiles a program that fits in memory. ``_runners`` caches these programs.
-
-With ``workers=``, each model replica (*worker*) trains its own copy of the state, and a *method*
-of ``jdml.aggregate``, such as ADMM, combines the copies.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Hashes a traced step and its options, as the key of its stored plans.
 
-A *plan* is the result of a slow search, such as for a mesh or for memory savings. A restart with
-the same key reuses it.
+A restart with the same key reuses the result of a slow search, such as for a mesh or for memory
+savings.
 """
 
 import functools

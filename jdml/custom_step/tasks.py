@@ -1,8 +1,7 @@
 """Presents each loss of a custom step to the planner, as a ``LossTask``.
 
-The planner expects the Trainer's ``loss(params, model_state, batch, key)``. A *site* is a call of
-``jdml.grad`` whose flat operands are classified as weights, shared arrays and the batch. These
-three lists become the first three arguments. A *leaf* is an array among the step's arguments.
+The planner expects the Trainer's ``loss(params, model_state, batch, key)``. A site's weights,
+shared arrays and batch are three flat lists, which become the first three arguments.
 """
 
 import dataclasses

@@ -2,7 +2,7 @@
 
 The caller describes how it has laid its step out. This module adds what jdml has chosen for each
 loss, and what only the compiled step shows: its memory, the bytes of its collectives, their overlap
-with computation, and its estimated time. A *codec* compresses the arrays that devices exchange.
+with computation, and its estimated time.
 """
 
 import collections

@@ -3,11 +3,10 @@
 1. ``sample_dims=`` always wins, also for the arrays that are computed from those arguments.
 2. Otherwise the examples are in the leading dim that no scan runs over, unless the trace proves
    that this dim is something else: a dim of a weight, a position, or the rows of a table.
-3. An array without a batch dim is a weight or a *side input*: data that all examples share.
+3. An array without a batch dim is a weight or a side input.
 
-:mod:`.contractions` and :mod:`.batch_rule` apply this rule to the *contractions*: the matmuls and
-convolutions. This module extends their answer to all arrays. Dims that the step matches one to one
-have the same *root*, like the rows of x and ``x @ w``; a *group* also spans reshapes.
+:mod:`.contractions` and :mod:`.batch_rule` apply this rule to the contractions. This module extends
+their answer to all arrays.
 """
 
 from collections.abc import Collection, Mapping, Sequence

@@ -1,4 +1,4 @@
-"""Decides which dims of a step's *contractions*, its matmuls and convolutions, hold the examples.
+"""Decides which dims of a step's matmuls and convolutions hold the examples.
 
 Each such dim is a *candidate*. Candidates that never meet in one array are separate batches, such
 as labelled and unlabelled examples. Those that do meet are *rivals*, as in ``logits[image, text]``.
@@ -6,9 +6,7 @@ as labelled and unlabelled examples. Those that do meet are *rivals*, as in ``lo
 
 - a feature or a position, such as ``t`` in ``x[b, t, d] + positions[t, d] @ w``;
 - a second batch, such as CLIP's captions, if it has a whole number of rows per example;
-- or else the dim of a *side input*, such as class prompts, which every example needs in full.
-
-Dims that the step matches one to one have the same *root*; a *group* also spans reshapes.
+- or else the dim of a side input, such as class prompts, which every example needs in full.
 """
 
 import dataclasses

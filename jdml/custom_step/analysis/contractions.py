@@ -1,4 +1,4 @@
-"""Lists the dims that could hold the examples of each *contraction*: a matmul or a convolution.
+"""Lists the dims that could hold the examples of each matmul or convolution.
 
 A *free dim* is one that the result gets from only one operand. Each operand's leading free dim is a
 candidate, unless the trace proves that it is a feature::
@@ -6,8 +6,7 @@ candidate, unless the trace proves that it is a feature::
     h = x @ w1   # [batch, d] @ [d, f]: only batch, because the next line sums over f
     y = h @ w2   # [batch, f] @ [f, e]: batch, and also e unless w2 is known to be a parameter
 
-:mod:`.batch_rule` decides between the candidates. Dims that the step matches one to one have the
-same *root*. A *group* also spans reshapes: ``[batch]`` and ``[batch × time]`` are in one.
+:mod:`.batch_rule` decides between the candidates.
 """
 
 from collections.abc import Collection, Iterator

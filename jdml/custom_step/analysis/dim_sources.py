@@ -1,10 +1,7 @@
 """Traces the dims of a dataflow graph back through the operations that change their size.
 
-Each dim of each array has its own id. The graph merges these ids at two levels:
-
-- Dims have the same *root* if operations match them one to one, like the rows of x and ``x @ w``.
-  Dims of size 1 are never merged.
-- A *group* also spans reshapes: ``[batch]`` and ``[batch × time]`` have two roots, but one group.
+Each dim of each array has its own id. The graph merges these ids at two levels, into roots and into
+groups. Dims of size 1 are never merged.
 
 A batch dim gets a new root when the batch is reshaped, sliced, concatenated or shuffled. This
 module records the old roots as the *sources* of the new one::

@@ -8,9 +8,6 @@ wrong in the first line below and right in the second, and the shapes cannot tel
     frames[time, batch, width], labels[batch]  # The layers get [batch, time, width].
 
 The dataflow usually can: a model mixes latitudes or times before its layers, but not examples.
-
-A *leaf* is an array among the step's flattened arguments. Dims that the step matches one to one
-have the same *root*; a *group* also spans reshapes.
 """
 
 import math

@@ -1,16 +1,8 @@
 """Finds the role of each array in a traced step, from dataflow and not from names.
 
 ``jdml.jit`` gets a plain function, and needs these roles to choose shardings and micro-batches.
-
-- A *leaf* is an array among the step's flattened arguments, and is identified by its index.
-- *Parameters* are trained. *Weights* also include those of frozen and target networks.
-- The *batch* is found by :mod:`.batch_detection`. A *side input* is data that all examples share.
-- *State* is any leaf for which the step returns a new value, its *successor*.
-- A *gradient call* is a use of ``jdml.grad`` or ``jdml.value_and_grad``. Its *site* tells the
-  planner which operands of the loss are weights and which are examples.
-
-Arrays that are combined elementwise, such as a parameter, its moments and its moving average, have
-the same *dims key*, and so get the same sharding.
+This module combines the analyses that find the weights, the state, the batch, the side inputs and
+the site of each gradient call. It also gives each leaf its dims key.
 """
 
 import functools

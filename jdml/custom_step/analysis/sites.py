@@ -1,7 +1,6 @@
 """Classifies the operands of each gradient call as weights, examples and shared arrays.
 
-A *gradient call* is the equation that ``jdml.grad`` leaves in a step's jaxpr, and its *site* is the
-result of this classification. For ``jdml.grad(loss)(params, teacher, x, key)``, the weights are
+The result is the call's site. For ``jdml.grad(loss)(params, teacher, x, key)``, the weights are
 ``params`` and the frozen ``teacher``, the batch is ``x``, and ``key`` is shared. The planner uses
 the site to shard the loss and to split it into micro-batches.
 """

@@ -1,4 +1,4 @@
-"""Pairs each leaf of a step's state with its *successor*, the result that holds its new value.
+"""Pairs each leaf of a step's state with its successor, the result that holds its new value.
 
 In ``params, loss = step(params, x)``, each array of ``params`` has a successor, and ``x`` has none.
 The pairs tell which arguments are state, which must keep its sharding and may be donated.

@@ -1,8 +1,7 @@
-"""Finds a step's *parameters*, which it trains, and its *weights*, which include frozen ones.
+"""Finds a step's parameters, which it trains, and its weights, which include frozen ones.
 
 Not every differentiated array is a parameter: an adversarial attack or a gradient penalty
-differentiates with respect to the examples. A *leaf* is an array among the step's arguments. Dims
-that the step matches one to one have the same *root*; a *group* also spans reshapes.
+differentiates with respect to the examples.
 """
 
 import collections

@@ -3,8 +3,6 @@
 ``jdml.jit`` finds weights and examples by following them through a model's layers. The specs of
 ``jit_step`` must also apply to a function without layers, such as one that only adds gradients to
 parameters. So an argument that is evidently state is declared as such before that analysis.
-
-A *leaf* is an array among the flattened arguments, and is identified by its index.
 """
 
 import dataclasses

@@ -5,8 +5,6 @@
 3. for examples, the batch axes;
 4. the sharding of a weight with which the step combines the array elementwise;
 5. replication.
-
-A *leaf* is an array among the flattened arguments, and is identified by its index.
 """
 
 import collections

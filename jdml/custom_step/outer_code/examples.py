@@ -3,8 +3,6 @@
 A teacher or a target network should get the precision and the micro-batches of a loss, and the
 optimizer must not. Nothing marks the optimizer in a user's step, but it depends on the examples
 only through gradients and scalars. So a label spreads from the batch, and stops at those two.
-
-A *gradient call* is the equation in which ``jdml.value_and_grad`` records its loss.
 """
 
 from jax.extend.core import Jaxpr, JaxprEqn, Var

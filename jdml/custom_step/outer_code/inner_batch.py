@@ -5,9 +5,9 @@ A step may flatten the frames of two videos, or sample from a buffer::
     frames = videos.reshape(256, ...)    # the *inner batch*, which allows 256 micro-batches
     return model(frames).mean()
 
-A training step passes that batch to its loss, which is split along it. An evaluation has no loss
-to mark that point, but should fit in memory wherever training does. So its jaxpr is cut there, and
-the second part runs in micro-batches. The *leaves* are the step's flattened arguments.
+A training step passes that batch to its loss, which is split along it. An evaluation has no loss to
+mark that point, but should fit in memory wherever training does. So its jaxpr is cut there, and the
+second part runs in micro-batches.
 """
 
 from typing import Any

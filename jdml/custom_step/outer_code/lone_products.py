@@ -1,7 +1,7 @@
 """Tells the layers of a frozen network from *lone products*, which ``precision=`` must not round.
 
 A *product* is a matmul or a convolution. Both kinds multiply examples by an array of the step's
-arguments (a *leaf*), outside of its losses::
+arguments, outside of its losses::
 
     targets = relu(x @ teacher[0]) @ teacher[1]     # two layers of a network
     velocity = (x @ transition - x) / dt            # a lone product, as in a linear simulator

@@ -1,8 +1,7 @@
 """Selects the equations around a gradient call that should run inside its loss.
 
-A *gradient call* is the equation in which ``jdml.value_and_grad`` records its loss. Only code in a
-loss gets micro-batches and fused kernels, so ``merging`` moves the selection there. Three kinds of
-equations from the same jaxpr are selected::
+Only code in a loss gets micro-batches and fused kernels, so ``merging`` moves the selection there.
+Three kinds of equations from the same jaxpr are selected::
 
     mask = is_real[:, None] & jnp.tri(n)                 # a *supplier*: cheap, so it is copied
     targets = softmax(teacher(x, mask))                  # *layers*, and all from them to the loss

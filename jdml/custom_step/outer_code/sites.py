@@ -3,9 +3,8 @@
 Only code in a loss gets micro-batches. The planner decides once, with ``MergedSites.merge``, and
 ``apply`` repeats its decision on each later trace of the step.
 
-A *site* is a call of ``jdml.grad`` whose operands are classified as weights and examples. A loss
-stays as it was written if the additional code would keep it from being divided among the devices
-or into micro-batches, as a teacher with batch statistics does.
+A loss stays as it was written if the additional code would keep it from being divided among the
+devices or into micro-batches, as a teacher with batch statistics does.
 """
 
 import math

@@ -1,7 +1,6 @@
 """The copy of the weights that a step reads, and the program that makes it.
 
-A *leaf* is an array among the step's flattened arguments. A *resting* leaf stays where it is, on
-its *home* mesh. The step reads *prepared* arrays in their place (see ``WeightWork``): the casts of
+In place of the resting leaves, the step reads *prepared* arrays (see ``WeightWork``): the casts of
 weights, other results of weights alone, and the unchanged weights that it still needs.
 """
 

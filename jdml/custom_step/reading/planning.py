@@ -3,8 +3,7 @@
 A step gets a copy if it reads the weights in a loop or carries a cache, or if casting and gathering
 them would take longer than its matmuls. Other steps, such as most evaluations, read them in place.
 
-A *leaf* is an array among the step's flattened arguments. The *resting* ones stay on their *home*
-mesh. The step's own mesh has the same devices in the same order.
+The step's own mesh has the same devices as the home mesh, in the same order.
 """
 
 import dataclasses

@@ -1,7 +1,4 @@
-"""Tells the arrays that a step without gradients only reads from those that it carries.
-
-A *leaf* is an array among the step's flattened arguments, and is identified by its index.
-"""
+"""Tells the arrays that a step without gradients only reads from those that it carries."""
 
 from collections.abc import Sequence
 

@@ -1,8 +1,6 @@
 """Sorts what a custom step computes into gradients, weights, state and results, and names them.
 
-``step.verify`` compares the step with the user's plain function by these names. A *tap* identifies
-a gradient or a loss inside the step, and its ``site`` is the index of that loss. A *leaf* is an
-array among the step's flattened arguments.
+``step.verify`` compares the step with the user's plain function by these names.
 """
 
 import functools

@@ -1,11 +1,11 @@
 """The reference of ``step.verify``: the user's function as it was traced, with ``jax.grad``.
 
 It gets none of jdml's rewrites, and loses the user's own sharding constraints. Its losses and
-gradients are marked as *taps*, which can be read and replaced: it reports its own gradients, but
+gradients are marked as taps, which can be read and replaced: it reports its own gradients, but
 updates the weights with the step's, so that the optimizer does not amplify rounding errors.
 
-With ``workers=``, each model replica runs it in a plain ``shard_map``, as under ``pmap``. Their
-random numbers and their communication define the algorithm, so these are the same as in the step.
+With ``workers=``, each worker runs it in a plain ``shard_map``, as under ``pmap``. Their random
+numbers and their communication define the algorithm, so these are the same as in the step.
 """
 
 import functools

@@ -1,8 +1,4 @@
-"""Runs a step of ``jdml.jit`` for the verifier, and supplies its reference.
-
-A *leaf* is an array of the step's flattened arguments, and a *tap* is a gradient or a loss inside
-the step.
-"""
+"""Runs a step of ``jdml.jit`` for the verifier, and supplies its reference."""
 
 import collections
 import functools

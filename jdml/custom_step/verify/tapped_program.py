@@ -1,8 +1,8 @@
 """Rebuilds a step's program so that it also returns its losses and gradients, for ``step.verify``.
 
-These arrays are the *taps*: ``mark`` names them in the trace, and ``evaluate_with_taps`` collects
-them. A *site* is the index of a loss. The *partials* are the data-parallel replicas' shares of a
-gradient, stacked along dim 0, which ``codec=`` compresses and sums.
+These arrays are the taps: ``mark`` names them in the trace, and ``evaluate_with_taps`` collects
+them. The *partials* are the workers' shares of a gradient, stacked along dim 0, which ``codec=``
+compresses and sums.
 """
 
 import functools

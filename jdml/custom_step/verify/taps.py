@@ -1,7 +1,7 @@
-"""Reads and replaces marked arrays, the *taps*, while a jaxpr is evaluated.
+"""Reads and replaces marked arrays, the taps, while a jaxpr is evaluated.
 
 ``step.verify`` uses them to compare the losses and gradients inside a step, which the step does not
-return. A *gradient call* is a call of ``jdml.grad``, and its *site* identifies its loss.
+return.
 
 A tap in a scan has a leading dim for the iterations. One in a branch that is not taken is zero.
 A ``while_loop`` cannot have taps, because their number would be unknown.

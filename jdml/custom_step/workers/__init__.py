@@ -1,7 +1,7 @@
 """``jdml.jit(workers="data")``: runs a step once per worker, for methods such as ADMM.
 
-A *worker* is one data-parallel replica with its own copy of the state. A *method* is an Optax
-transformation that communicates between workers.
+Each worker has its own copy of the state. The *labels* of a value are the reasons why it may differ
+between workers, such as ``{Source.LOSS}``. A value without labels is equal on all of them.
 
 - Running: ``mapping`` maps the step over the workers, ``method_wires`` passes keys and specs to its
   methods, ``draws`` separates the workers' random numbers, and ``consensus`` averages their states.

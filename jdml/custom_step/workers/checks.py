@@ -1,12 +1,11 @@
-"""Refuses a ``jdml.jit(workers=)`` step that can deadlock, or whose replicas differ by mistake.
+"""Refuses a ``jdml.jit(workers=)`` step that can deadlock, or whose workers differ by mistake.
 
-A *worker* is one data-parallel replica, and a *method* is an Optax transformation that communicates
-between workers. They are in *lockstep* if their gradients reach the weights only through a
-collective, as with ``mean_gradients``. Their weights must then stay equal, and their mean loss must
-be that of the whole batch. In ADMM or local SGD, each instead applies its own gradient.
+If the workers are in lockstep, as with ``mean_gradients``, their weights must stay equal, and their
+mean loss must be that of the whole batch. In ADMM or local SGD, each worker instead applies its own
+gradient.
 
-The checks read the step's jaxpr before it runs. The *labels* of a value are the reasons why it may
-differ between workers, such as ``{Source.LOSS}``; a value without labels is equal on all of them.
+The checks read the step's jaxpr before it runs. The labels of its values show which of them may
+differ between workers.
 """
 
 from typing import NoReturn

@@ -1,10 +1,9 @@
-"""Implements ``step.consensus``, which turns the replicas' states into one, as for evaluation.
+"""Implements ``step.consensus``, which turns the workers' states into one, as for evaluation.
 
-Under ``jdml.jit(workers=)``, each *worker* (data-parallel replica) has its own copy of the state.
-The copies are stacked along a leading *worker dim*, which is removed as follows:
+The workers' copies of the state are stacked along the worker dim, which is removed as follows:
 
-- Floats are averaged. A *method* (distributed algorithm) in the optimizer can replace a parameter
-  with its own result, such as ADMM's consensus variable, or weight the workers, as push-sum does.
+- Floats are averaged. A method in the optimizer can replace a parameter with its own result, such
+  as ADMM's consensus variable, or weight the workers, as push-sum does.
 - Flax's metrics are merged, as if one metric had seen the values of all workers.
 - The user's integer scalars are counts, and are averaged. Integer arrays come from worker 0,
   which is an error for a counter whose workers differ.

@@ -1,4 +1,4 @@
-"""Gives each worker (data-parallel replica) its own per-example random numbers.
+"""Gives each worker its own per-example random numbers.
 
 Under ``jdml.jit(workers=)`` all workers store the same keys, and would draw the same dropout masks.
 This pass rewrites the step's jaxpr::

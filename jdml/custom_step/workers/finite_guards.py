@@ -1,7 +1,7 @@
 """Prevents a deadlock if ``optax.apply_if_finite`` (a *guard*) wraps an update that communicates.
 
-Each worker (data-parallel replica) tests its own gradients, so a single NaN would make one skip a
-collective for which the others wait. This pass adds the line that a user cannot put into Optax::
+Each worker tests its own gradients, so a single NaN would make one skip a collective for which the
+others wait. This pass adds the line that a user cannot put into Optax::
 
     is_finite = all(isfinite(gradients))
     is_finite = pmin(is_finite, "data")                  # added

@@ -1,9 +1,9 @@
 """Lets the planner trace a loss that communicates between workers, as synchronized BatchNorm does.
 
-The planner, which chooses the sharding, sees only one of the K *workers* (data-parallel replicas).
-It evaluates the loss's jaxpr without their mesh axis, or with an axis of size 1, although the
-collectives in that jaxpr have the shapes for K. The planner therefore gets a stand-in for such a
-loss. The compiled program comes from a later trace on the mesh, which keeps the real loss.
+The planner, which chooses the sharding, sees only one of the K workers. It evaluates the loss's
+jaxpr without their mesh axis, or with an axis of size 1, although the collectives in that jaxpr
+have the shapes for K. The planner therefore gets a stand-in for such a loss. The compiled program
+comes from a later trace on the mesh, which keeps the real loss.
 """
 
 import copy

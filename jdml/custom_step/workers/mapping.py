@@ -1,11 +1,8 @@
 """Runs a step once per worker, for ``jdml.jit(workers="data")``.
 
-A *worker* is one position on the ``data`` axis, and may span several devices. As under ``pmap``,
-each runs the whole step on its shard of the batch, and the state and the results have a leading
-*worker dim*. Only the *methods* in the Optax chain, such as ADMM, communicate between workers.
-
-A *leaf* is an array of the step's flattened arguments, and its *successor* is the result that holds
-its new value.
+As under ``pmap``, each worker runs the whole step on its shard of the batch, and the state and the
+results have a worker dim. Only the methods in the Optax chain, such as ADMM, communicate between
+workers.
 """
 
 import dataclasses

@@ -1,9 +1,8 @@
-"""Checks for distributed training *methods*, such as ADMM, that ``jdml.jit`` steps misuse.
+"""Checks for distributed training methods, such as ADMM, that ``jdml.jit`` steps misuse.
 
-A method is an Optax transformation that communicates between data-parallel replicas (*workers*).
-The checks cover its position in the chain, and whether ``step.init`` has found its state. To find
-the position, the step is traced with a *stub* in place of each method, which only marks the updates
-that pass through it.
+The checks cover a method's position in the chain, and whether ``step.init`` has found its state. To
+find the position, the step is traced with a *stub* in place of each method, which only marks the
+updates that pass through it.
 """
 
 import itertools

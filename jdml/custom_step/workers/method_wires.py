@@ -1,8 +1,7 @@
 """Gives each method in a ``jdml.jit(workers=)`` step the ``Wire`` that it needs to communicate.
 
-A *method*, such as ``mean_gradients``, is an Optax transformation that communicates between
-*workers* (data-parallel replicas). Its *wire* holds the weights' specs, a random key for
-compression, and the paths of the gradients that nothing uses, which need not be sent.
+A method's *wire* holds the weights' specs, a random key for compression, and the paths of the
+gradients that nothing uses, which need not be sent.
 
 The Trainer passes a wire to its Optax chain as an argument. The user's step calls the chain itself,
 so its methods get theirs from a context while the step is traced.

@@ -1,4 +1,4 @@
-"""Proves that the workers (data-parallel replicas) of a step train on the whole batch's gradient.
+"""Proves that the workers of a step train on the whole batch's gradient.
 
 The proof compares the step of one of K workers with that of a single worker on the whole batch. It
 covers the code before a loss, plain ``jax.grad``, and a step that makes up for its loss::

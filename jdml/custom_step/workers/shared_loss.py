@@ -1,4 +1,4 @@
-"""Gives the workers (data-parallel replicas) of ``jdml.jit(workers=)`` the whole batch's loss.
+"""Gives the workers of ``jdml.jit(workers=)`` the whole batch's loss.
 
 The loss is traced on the whole batch. Each worker runs the per-example equations of that trace on
 its own rows, with the splits of ``batch_splitting``. Collectives supply all other operands::

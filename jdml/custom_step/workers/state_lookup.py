@@ -1,8 +1,8 @@
 """Finds the workers' state among the arguments of a ``jdml.jit(workers="data")`` step.
 
-A *worker* is one data-parallel replica. ``step.init`` gives each worker its own copy of the state,
-along a leading *worker dim*, and records each array in a ``StateArray``. A call that needs a new
-trace, such as for another batch size, must find these arrays among its flattened arguments.
+``step.init`` gives each worker its own copy of the state, along the worker dim, and records each
+array in a ``StateArray``. A call that needs a new trace, such as for another batch size, must find
+these arrays among its flattened arguments.
 """
 
 from collections.abc import Sequence

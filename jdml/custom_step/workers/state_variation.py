@@ -1,12 +1,10 @@
-"""Finds the state that may come to differ between workers (data-parallel replicas) over many calls.
+"""Finds the state that may come to differ between workers over many calls.
 
 A counter that one call makes differ may decide a branch in the next call, or in another step that
 shares the state, as in a GAN. The labels of :mod:`.variation` are therefore propagated
 through all steps of a state, until they stop growing. :mod:`.checks` judges the result.
 
-An array's *labels* are the reasons why it may differ, such as ``{Source.GRADIENT}``. A branch is
-*divergent* if it contains a collective that only some workers might run. A *leaf* is an array of
-the step's flattened arguments, and its *successor* is the result that holds its new value.
+A branch is *divergent* if it contains a collective that only some workers might run.
 """
 
 import collections

@@ -1,11 +1,9 @@
-"""Evaluates parts of one data-parallel replica's step, so that a check can trace only that part.
+"""Evaluates parts of one worker's step, so that a check can trace only that part.
 
-:mod:`.method_checks` needs the code after the gradients, with stubs in place of the *methods*
-(Optax updates that communicate).
+:mod:`.method_checks` needs the code after the gradients, with stubs in place of the methods.
 
-A *gradient call* is the equation that ``jdml.value_and_grad`` leaves in the step. Of a loop around
-one, only the first iteration is evaluated, so that a check does not take the effects of an earlier
-update for part of the next.
+Of a loop around a gradient call, only the first iteration is evaluated, so that a check does not
+take the effects of an earlier update for part of the next.
 """
 
 from collections.abc import Sequence

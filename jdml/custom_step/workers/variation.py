@@ -1,4 +1,4 @@
-"""Tracks which values of a step may differ between workers (data-parallel replicas), and why.
+"""Tracks which values of a step may differ between workers, and why.
 
 The step runs under ``check_vma=False``, so JAX's types do not say. Instead, each value is labeled
 with the *sources* of its differences. A value without a label is equal on all workers::

@@ -1,8 +1,8 @@
 """Turns a user's step, which may update NNX objects in place, into a pure function of arrays.
 
 ``jit_step`` and ``jdml.jit`` trace this function instead of the user's. After the compiled call,
-``update_modules`` and ``assemble_result`` apply its results to the caller's objects. A *bare*
-variable is an ``nnx.Variable`` in a plain pytree, such as an ``nnx.State``; see :mod:`.variables`.
+``update_modules`` and ``assemble_result`` apply its results to the caller's objects. For bare
+variables, see :mod:`.variables`.
 """
 
 from collections.abc import Callable, Mapping, Sequence

@@ -1,4 +1,4 @@
-"""Hides the step compiler's frames, so that an error in a user's loss has a short traceback."""
+"""Hides the step builder's frames, so that an error in a user's loss has a short traceback."""
 
 import functools
 import traceback

@@ -1,9 +1,8 @@
 """Finds the user's own mesh for ``jdml.jit`` and the Trainer, and renames its axes in the options.
 
-The user's mesh may have any axis names, and Explicit axes. The planner, which chooses the
-shardings, knows only Auto axes that are named for their *roles*, such as ``data`` or ``fsdp``. It
-therefore works on a second mesh of the same devices, the *planner's mesh*. A ``UserMesh`` holds
-both, and ``jdml.sharding.user_mesh`` converts arrays and traced code between them.
+The planner, which chooses the shardings, knows only Auto axes with jdml's names. It therefore works
+on the planner's mesh. A ``UserMesh`` holds that mesh and the user's, and
+``jdml.sharding.user_mesh`` converts arrays and traced code between them.
 """
 
 import dataclasses

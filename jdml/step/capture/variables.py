@@ -1,4 +1,4 @@
-"""Carries in-place updates of *bare* NNX variables out of a traced function.
+"""Carries in-place updates of bare NNX variables out of a traced function.
 
 A bare variable is passed in a plain pytree, such as an ``nnx.State``, so the function gets a copy.
 Programs for ``jax.jit`` return the changed copy, and may still use the original. Programs for

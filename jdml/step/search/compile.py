@@ -1,10 +1,10 @@
 """Compiles a step in the fastest form that fits in device memory.
 
-The caller has laid the step out on a mesh. :func:`compile_step` chooses the rest, the *memory
-policy*: micro-batches, recomputation and chunks. It may also revise a mesh that jdml has chosen. A
-*plan* records these choices, and is stored so that a restart needs no search. If the step fails
-with jdml's XLA options, kernels and overlap, it *falls back* to one without them. If the devices
-cannot allocate its memory, it is planned again with less.
+The caller has laid the step out on a mesh. :func:`compile_step` chooses the rest, the memory
+policy: micro-batches, recomputation and chunks. It may also revise a mesh that jdml has chosen. A
+plan records these choices, and is stored so that a restart needs no search. If the step fails with
+jdml's XLA options, kernels and overlap, it *falls back* to one without them. If the devices cannot
+allocate its memory, it is planned again with less.
 """
 
 import contextlib

@@ -1,9 +1,9 @@
 """Stores the plan that has won a search, and finds it again, so that a restart needs no search.
 
-A *plan* is the mesh and the memory savings that ``compile_step`` has chosen. It is in JAX's
-compilation cache, under a digest of the step and its memory budget. The Trainer also puts it into
-its checkpoints. A stored plan is only the first candidate: it is compiled and measured like any
-other, and it cannot change a result. A *variant* is one layout of the step; the first is named "".
+A plan is stored in JAX's compilation cache, under a digest of the step and its memory budget. The
+Trainer also puts it into its checkpoints. A stored plan is only the first candidate: it is compiled
+and measured like any other, and it cannot change a result. A *variant* is one layout of the step;
+the first is named "".
 """
 
 from typing import Any, NamedTuple

@@ -8,6 +8,10 @@ also return their gradients, and the reference then continues with those of the 
     reference:  h = jax.grad(loss)(w, x);      expected = update(w, g)
     compared:   g with h, and new with expected
 
+The reference has none of jdml's rewrites. An *outcome* holds the loss, the gradients and the new
+state that either side has computed. A *probe* runs the reference again, with weights that differ in
+their last bits, to show how much of an error rounding explains.
+
 Reading order:
 
 1. ``step_under_test`` is what the Trainer and ``jdml.jit`` supply; ``verifier`` is the procedure.

@@ -1,8 +1,6 @@
 """Compares the outcome of a step with that of its reference, and allows for rounding.
 
-This is the core of ``verify``. The *reference* is the user's own program, without jdml's rewrites.
-An *outcome* holds the loss, the gradients and the new state. A *probe* runs the reference with
-weights that differ in their last bits, to show how much of an error rounding explains.
+This is the core of ``verify``. Probes show how much of an error rounding explains.
 """
 
 import math

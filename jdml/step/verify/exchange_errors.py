@@ -1,8 +1,7 @@
 """Measures what the codec of ``mean_gradients`` does to the workers' gradients of one step.
 
-*Workers* are data-parallel replicas, and a *codec* is the lossy format in which they send their
-gradients. ``verify`` repeats that compressed all-reduce with the step's shardings but without error
-feedback, and compares it with the exact mean. Two kinds of harm exceed a codec's usual error:
+``verify`` repeats the compressed all-reduce with the step's shardings but without error feedback,
+and compares it with the exact mean. Two kinds of harm exceed a codec's usual error:
 
 - The workers' gradients cancel, as before a BatchNorm. Each worker's rounding error is then large
   compared with the mean, which shows in the *error* of the whole gradient.

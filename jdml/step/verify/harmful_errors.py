@@ -1,9 +1,8 @@
 """Rules out the large errors of a codec that do not harm training.
 
-A *codec* compresses the gradients that data-parallel replicas exchange. For ``verify``,
-:mod:`.exchange_errors` finds the gradients with a large error, or with many *lost* entries, whose
-error is as large as they are. Three kinds are harmless. They are recognized by running the user's
-single-device program (the *reference*) with other inputs:
+For ``verify``, :mod:`.exchange_errors` finds the gradients with a large error, or with many *lost*
+entries, whose error is as large as they are. Three kinds are harmless. They are recognized by
+running the reference with other inputs:
 
 - A gradient or an entry may be zero except for rounding, like that of a bias before a
   normalization. It then changes completely if the weights change in their last bits.

@@ -1,9 +1,9 @@
 """Lists the layouts in which the reference of ``verify`` can run, the most independent first.
 
-``verify`` compares a distributed step with its *reference*, the user's own program. The less their
-shardings have in common, the more bugs it can find, and the more memory it needs:
+The less the shardings of the step and of the reference have in common, the more bugs ``verify`` can
+find, and the more memory it needs:
 
-1. Whole arrays on one device, or on one for each worker (data-parallel replica).
+1. Whole arrays on one device, or on one for each worker.
 2. Another mesh than the step's, so that a compiler bug does not affect both sides.
 3. The step's own shardings, with which the reference needs no copy of the state.
 

@@ -1,10 +1,7 @@
 """Counts the memory of a comparison, and chooses a layout of the reference in which it fits.
 
-``verify`` compares a step with its *reference*, the user's own program. To measure rounding, it may
-then run *probes*: the reference again, with weights that differ in their last bits.
-
-With Adam, let W be the size of the weights, so that the state takes 3 W. An *outcome*, which is a
-new state with its gradients, takes 4 W. Beside the user's state, a device holds in turn:
+With Adam, let W be the size of the weights, so that the state takes 3 W. An outcome has a new state
+and its gradients, and so takes 4 W. Beside the user's state, a device holds in turn:
 
 1. the step's outcome;
 2. the outcomes of the step and of the reference: 8 W;

@@ -1,7 +1,7 @@
 """Compiles and runs the reference of ``verify``: the user's own program, without jdml's passes.
 
-``verify`` runs it once for the expected *outcome* (loss, gradients and new state), and again with
-slightly changed inputs if it must explain a difference from the distributed step.
+``verify`` runs it once for the expected outcome, and again with slightly changed inputs if it must
+explain a difference from the distributed step.
 """
 
 import functools

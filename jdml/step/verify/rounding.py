@@ -1,9 +1,8 @@
 """Measures a program's sensitivity to rounding, to set the tolerances of ``verify``.
 
 A distributed step sums in a different order than the single-device reference, and a deep or badly
-conditioned model amplifies the difference. To estimate by how much, the reference is run again with
-weights that are perturbed in the last bits of the loss's coarsest dtype. Each such run is a
-*probe*.
+conditioned model amplifies the difference. To estimate by how much, each probe perturbs the weights
+in the last bits of the loss's coarsest dtype.
 """
 
 import math

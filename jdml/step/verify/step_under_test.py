@@ -1,8 +1,4 @@
 """What the Trainer and ``jdml.jit`` supply to ``verify``: a way to run a step, and its reference.
-
-The *reference* is the user's own program, without jdml's passes. An *outcome* holds the loss, the
-gradients and the new state that either side has computed. A *plan* holds jdml's choices for one
-loss (mesh, specs, rewrites), and a *codec* is a lossy compression of what devices send.
 """
 
 import abc

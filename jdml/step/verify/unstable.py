@@ -1,9 +1,8 @@
 """Keeps ``verify`` from failing only because of arrays that rounding changes abruptly.
 
-``verify`` compares a step with its *reference*, the user's own program. An accuracy jumps if
-rounding changes an argmax. So does Adam's update of a gradient near zero, unless the reference's
-optimizer is given the step's gradient. Such arrays are reported as not compared, provided that
-gradients or other smooth arrays remain to show whether the step is right.
+An accuracy jumps if rounding changes an argmax. So does Adam's update of a gradient near zero,
+unless the reference's optimizer is given the step's gradient. Such arrays are reported as not
+compared, provided that gradients or other smooth arrays remain to show whether the step is right.
 """
 
 import dataclasses

@@ -1,13 +1,12 @@
 """The procedure of ``verify``, for the Trainer and for ``jdml.jit``.
 
 1. Run the planned step, with its rewrites, kernels and precision, and also get its gradients.
-2. Choose shardings with which the *reference*, the user's own program, fits in memory, as unlike
-   the step's as possible. If there are none, start again with half of the examples.
+2. Choose shardings with which the reference fits in memory, as unlike the step's as possible. If
+   there are none, start again with half of the examples.
 3. Run the reference from the same inputs, and compute relative errors.
-4. If an error is large, *probe* whether rounding explains it, by running the reference with
-   weights that differ in their last bits.
-5. If the *workers* (data-parallel replicas) compress their gradients, check that the error of that
-   *codec* is of its usual size.
+4. If an error is large, run probes to see whether rounding explains it.
+5. If the workers compress their gradients, check that the error of their codec is of its usual
+   size.
 6. If FSDP or a pipeline's stages have a codec, which steps 1 to 5 leave out, measure its error.
 7. If the default matmul precision of a TPU or GPU leaves the answer open, repeat without it.
 """

@@ -12,6 +12,6 @@ in the backward pass       ``InBackwardGradient``  the workers' mean, exchanged 
 clipped and noised         ``PrivateGradient``     DP-SGD's gradient (``jdml.train.privacy``)
 =========================  ======================  ================================================
 
-A *worker* is one data-parallel replica, which may span several devices. ``jdml.jit`` takes one
-of the first four for each loss of a step. The Trainer and ``make_step`` take one of the last three.
+``jdml.jit`` takes one of the first four for each loss of a step. The Trainer and ``make_step`` take
+one of the last three.
 """

@@ -1,7 +1,7 @@
 """Splits the global batch among workers, micro-batches and the devices of each worker.
 
-A *worker* is one data-parallel replica, which may span several devices (``batch_axes``). These
-functions run inside the jitted training step, before the loss is called.
+The devices of one worker lie along ``batch_axes``. These functions run inside the jitted training
+step, before the loss is called.
 """
 
 import math

@@ -1,7 +1,7 @@
 """The settings that all kinds of gradient read.
 
-A *worker* is one data-parallel replica. Workers either compute one loss each, on their part of the
-batch, or they *share* one loss on the global batch.
+Workers either compute one loss each, on their part of the batch, or they *share* one loss on the
+global batch.
 """
 
 import dataclasses

@@ -1,8 +1,8 @@
 """Exchanges each layer's gradient during the backward pass, and applies it there if possible.
 
 This implements ``make_step(in_backward=mean_gradients(...))``. To *exchange* gradients is to
-average them over the workers (data-parallel replicas), possibly with compression. A *residual* is
-the compression error that error feedback carries over to the next step. For three layers::
+average them over the workers, possibly with compression. A *residual* is the compression error that
+error feedback carries over to the next step. For three layers::
 
     before: backward 2, backward 1, backward 0, exchange all, update all
     after:  backward 2

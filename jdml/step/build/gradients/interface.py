@@ -1,8 +1,4 @@
-"""The arguments and the results that all kinds of gradient share.
-
-A *worker* is one data-parallel replica. An array that differs between workers has a leading
-*worker dim*. A loss may report a *count* of examples or tokens among its metrics (``with_count``).
-"""
+"""The arguments and the results that all kinds of gradient share."""
 
 import abc
 import dataclasses

@@ -1,7 +1,7 @@
 """Calls a user's loss with the mesh and the random keys that it needs, and checks it once.
 
-Every kind of gradient calls the loss through a ``LossCaller``. A *worker* is one data-parallel
-replica, and all arguments here are those of one worker.
+Every kind of gradient calls the loss through a ``LossCaller``. All arguments here are those of one
+worker.
 """
 
 import functools

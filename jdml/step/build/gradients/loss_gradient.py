@@ -7,8 +7,7 @@
     grads = partials.sum(0)
 
 ``shard`` stands for the compiler's gradient passes, and a *partial* gradient is one device's term
-of the sum over the examples. A *worker* is one data-parallel replica. The configuration selects the
-kind of gradient:
+of the sum over the examples. The configuration selects the kind of gradient:
 
 - *Exact*, by default. The whole batch's gradient is traced, and its jaxpr is split into the loop.
 - *Per part*, with ``loss_per_part``. Each micro-batch has a separate loss, and they are averaged.

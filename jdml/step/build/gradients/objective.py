@@ -1,9 +1,9 @@
 """Checks that a distributed step optimizes the same objective as a single device.
 
-Workers (data-parallel replicas) and averaged micro-batches each compute the loss on a *part* of the
-batch, and the results are averaged. That is correct for ``mean(f(x))``, but not for a sum, nor for
-a loss that *mixes* examples, such as ``mean(f(x - mean(x)))``, BatchNorm or a contrastive loss. A
-masked mean is correct only if the loss also returns its denominator (see ``with_count``).
+Workers and averaged micro-batches each compute the loss on a *part* of the batch, and the results
+are averaged. That is correct for ``mean(f(x))``, but not for a sum, nor for a loss that *mixes*
+examples, such as ``mean(f(x - mean(x)))``, BatchNorm or a contrastive loss. A masked mean is
+correct only if the loss also returns its denominator (see ``with_count``).
 
 ``LossCaller`` runs these checks in the step's first trace. Without a proof, ``WorkerGradient`` lets
 the workers share one loss. Where they cannot, a difference is an error if it is certain. Workers

@@ -1,9 +1,9 @@
 """The gradient of each worker, which the Trainer and ``make_step`` take by default.
 
-A *worker* is one data-parallel replica, and a step without workers counts as a single one. Each
-worker differentiates the loss on its own part of the batch. Where that would change the result, as
-for a contrastive loss, the workers instead *share* one loss on the global batch, and each gets its
-partial (unreduced) term of the gradient.
+A step without workers counts as a single worker. Each worker differentiates the loss on its own
+part of the batch. Where that would change the result, as for a contrastive loss, the workers
+instead *share* one loss on the global batch, and each gets its partial (unreduced) term of the
+gradient.
 """
 
 import dataclasses

@@ -1,8 +1,8 @@
 """Adds up the workers' increments of the counters in a model's state.
 
-If each worker (data-parallel replica) computes its own loss, it also updates its own copy of the
-model state. The mean of these copies is right for a running mean and for a step counter, but not
-for a *running total* over the examples::
+If each worker computes its own loss, it also updates its own copy of the model state. The mean of
+these copies is right for a running mean and for a step counter, but not for a *running total* over
+the examples::
 
     mean = 0.9 * mean + 0.1 * x.mean()   # averaged
     steps = steps + 1                    # equal on all workers

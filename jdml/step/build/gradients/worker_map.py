@@ -1,8 +1,6 @@
 """Computes the gradients on all workers in parallel, using ``vmap`` or ``shard_map``.
 
-A *worker* is one position on the worker mesh axis, that is, one data-parallel replica. Arrays that
-differ between workers have a leading *worker dim*, with one slice for each. A step calls
-``run_on_workers`` with the function that differentiates one worker's loss.
+A step calls ``run_on_workers`` with the function that differentiates one worker's loss.
 """
 
 import contextlib

@@ -1,12 +1,12 @@
 """Weights each worker's gradients and metrics by its number of examples or tokens.
 
-A loss reports that number, its *count*, through ``with_count``. Gradient aggregators take the plain
-mean over the K workers (data-parallel replicas). The step therefore first multiplies the gradient
-of worker k by its *share* ``K * count[k] / sum(count)``. The plain mean then equals the gradient of
-the global batch, and no aggregator or compression codec needs to know the counts.
+A loss reports that number, its count, through ``with_count``. Gradient aggregators take the plain
+mean over the K workers. The step therefore first multiplies the gradient of worker k by its *share*
+``K * count[k] / sum(count)``. The plain mean then equals the gradient of the global batch, and no
+aggregator or compression codec needs to know the counts.
 
-This applies only to workers in *lockstep*, whose parameters stay equal. Workers whose models
-differ, as between the averaging steps of local SGD, keep the gradient of their local mean loss.
+This applies only to workers in lockstep. Workers whose models differ, as between the averaging
+steps of local SGD, keep the gradient of their local mean loss.
 """
 
 import math

@@ -1,1 +1,1 @@
-"""Workers: data-parallel replicas that communicate only through their Optax chain."""
+"""Runs an Optax chain on each worker, and checks its methods. Start at ``chain``."""

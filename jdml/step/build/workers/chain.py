@@ -1,15 +1,16 @@
 """Runs the user's Optax chain on each worker.
 
-A *worker* is one data-parallel replica. The user's Optax chain runs in a ``shard_map`` over the
-workers (the *worker region*), where distributed training *methods* such as ``mean_gradients`` or
-local SGD issue their collectives. These methods receive their context, such as a random key and the
-parameters' partition specs, in a ``Wire``: ``tx.update(gradients, state, params, wire=wire)``.
+The user's Optax chain runs in a ``shard_map`` over the workers (the *worker region*), where methods
+such as ``mean_gradients`` or local SGD issue their collectives. These methods receive their
+context, such as a random key and the parameters' partition specs, in a ``Wire``:
+``tx.update(gradients, state, params, wire=wire)``.
 
 A step may also have no workers. It then computes the gradient of the global batch, and the chain
 runs without a ``shard_map``.
 
 The training step calls ``WorkerChain.update``, and ``jdml.jit(codec=)`` calls
-``WorkerChain.average_gradients``. ``traced_chain.py`` builds the chain of a training step.
+``WorkerChain.average_gradients``. ``jdml.train.step.traced_chain`` builds the chain of a training
+step.
 """
 
 import dataclasses

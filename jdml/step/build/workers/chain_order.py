@@ -1,9 +1,8 @@
 """Refuses a distributed training method at the wrong position in an Optax chain.
 
-A *method* is a transformation that communicates between *workers* (data-parallel replicas), such as
-``mean_gradients`` or ``average_params``. While a step is built, its chain is traced with an
-identity marker in place of each method that has a ``MethodDescription``. A dataflow analysis then
-labels the jaxpr's values with what has happened to the gradients before and after each marker::
+While a step is built, its chain is traced with an identity marker in place of each method that has
+a ``MethodDescription``. A dataflow analysis then labels the jaxpr's values with what has happened
+to the gradients before and after each marker::
 
     optax.chain(optax.clip(1.0), mean_gradients("data"), optax.sgd(0.1))
 

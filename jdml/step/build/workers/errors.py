@@ -1,8 +1,8 @@
 """Translates obscure tracing errors of a loss or an Optax chain into messages with a remedy.
 
-jdml runs both under ``shard_map`` or ``vmap`` over the *workers* (data-parallel replicas), where
-code that works on one device can fail. ``workers`` is that mesh axis, and is empty if nothing is
-mapped. Each ``Failure`` recognizes one of JAX's errors; all others pass unchanged.
+jdml runs both under ``shard_map`` or ``vmap`` over the workers, where code that works on one device
+can fail. ``workers`` is their mesh axis, and is empty if nothing is mapped. Each ``Failure``
+recognizes one of JAX's errors; all others pass unchanged.
 """
 
 import contextlib

@@ -1,9 +1,8 @@
 """The ``shard_map`` in which each worker runs its own code, and the search for per-worker state.
 
-A *worker* is one position on the worker mesh axis, that is, one data-parallel replica. Some leaves
-of the state differ between workers, such as the parameters in local SGD. They are stored with a
-leading *worker dim* that is sharded over the worker axis. All other leaves are stored once. A tree
-of *flags* has True for each leaf with a worker dim.
+Some leaves of the state differ between workers, such as the parameters in local SGD. They are
+stored with a worker dim that is sharded over the worker axis. All other leaves are stored once. A
+tree of flags tells the two kinds apart.
 
 Users need not declare the flags. Inside ``shard_map``, JAX's types show which values vary over an
 axis, so ``find_per_worker_leaves`` traces the optimizer update until the flags stop changing. If

@@ -1,8 +1,7 @@
 """Finds the weights for which the rest of an Optax chain overrides a method's result.
 
-A *method* is a transformation that communicates between *workers* (data-parallel replicas). ADMM
-and elastic averaging store the trained model, their *result*, in their state. Later parts of the
-chain see only the updates, so they constrain the workers' weights but not the result::
+ADMM and elastic averaging store the trained model, their *result*, in their state. Later parts of
+the chain see only the updates, so they constrain the workers' weights but not the result::
 
     optax.chain(consensus_admm(...), optax.keep_params_nonnegative())
 
