@@ -40,8 +40,8 @@ def check_ordered_effects(jaxpr: Jaxpr, num_devices: int) -> None:
 def with_one_callback_per_worker(jaxpr: Jaxpr, mesh: Mesh) -> Jaxpr:
     """Moves the prints and breakpoints of a worker with several devices to the first of them.
 
-    A worker is a data-parallel replica that runs the step in a ``shard_map``. JAX moves its
-    callbacks itself, but fails if the worker has more than one mesh axis.
+    Each worker runs the step in a ``shard_map``. JAX moves its callbacks itself, but fails if the
+    worker has more than one mesh axis.
     """
     inner_axes = tuple(axis for axis in mesh.axis_names if axis not in manual_axes())
     if not inner_axes or not jaxpr.effects:

@@ -59,8 +59,8 @@ def _shows_symptom(arrays: list[jax.Array], symptom: Symptom) -> jax.Array:
 class _TrackedProgram(CustomFunction):
     """The step with its shardings and its memory policy, but with XLA's sum of the gradients.
 
-    Tags cannot follow a value through gradient compression (a *codec*), or into the code that
-    postpones that sum, so both are turned off.
+    Tags cannot follow a value through a codec, or into the code that postpones that sum, so both
+    are turned off.
     """
 
     def __init__(self, program: CustomFunction, search: NanSearch) -> None:

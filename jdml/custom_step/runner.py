@@ -55,8 +55,8 @@ class StepRunner:
       global_types: The shapes and dtypes of the leaves, with the batch of all processes.
       spans_processes: Whether the mesh has devices of other processes.
       processes: Joins the batches of those processes, and synchronizes their state.
-      worker_scalars: With ``workers=``, each model replica (*worker*) has its own loss and other
-        scalars. This makes them readable in every process.
+      worker_scalars: With ``workers=``, each worker has its own loss and other scalars. This
+        makes them readable in every process.
     """
 
     def __init__(

@@ -5,11 +5,16 @@ compiles a step from a loss and an Optax chain, and :func:`run` trains with that
 checkpoints and metrics to a folder.
 """
 
+# Terms: docs/reference/glossary.md defines worker, worker dimension, method, round and codec, and
+# the docstring of jdml.step defines layout, plan, lockstep, flags, count and the planner's mesh.
+# With *local steps*, workers communicate only inside the Optax chain, so not at all within a round.
+#
 # Reading order:
-# - state, then step/: from a loss and an Optax chain to one compiled step;
+# - state, then step/: from a loss and an Optax chain to a step, which jdml.step builds;
+# - task/: from the Trainer's model, loss and optimizer to such a step;
 # - running/: the loop that feeds this step, and a whole run in a folder;
 # - saving/ and monitor/: the run's checkpoints, and its log and progress;
-# - evaluate and held_out: metrics and predictions for held-out batches;
+# - evaluate, batch_program and held_out: metrics and predictions for held-out batches;
 # - privacy/, loss_scale and parameter_groups: DP-SGD, float16, and masks for optimizers.
 
 from typing import TYPE_CHECKING

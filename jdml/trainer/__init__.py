@@ -4,14 +4,17 @@ Create a :class:`Trainer` from a model, a loss, an optimizer and a batch, and ca
 :func:`load` reads weights into a model without a Trainer. ``import jdml`` provides both names.
 """
 
+# Terms: the docstring of jdml.train.task defines a task and its workers, and that of
+# jdml.train.saving a checkpoint's record. A *planner* is a TaskPlanner, which has a task, its mesh
+# and its training step. The other terms are those of jdml.train and docs/reference/glossary.md.
+#
 # Reading order:
-# - trainer, options, arguments: the class and its validated arguments;
-# - task: the user's model, loss and optimizer, as pure functions and shapes;
-# - planning: gets a StepPlan from jdml.compiler; plan_messages describes it;
-# - compilation: builds the training step from the task and its plan;
-# - state: owns the weights and the optimizer state;
-# - fit, inference: training runs; evaluation and prediction;
-# - debug: verify and find_nan.
+# - trainer, arguments: the class, and the checks of its arguments;
+# - jdml.train.task: turns the user's model, loss and optimizer into a step, which jdml.step builds;
+#   also evaluation, prediction and verify;
+# - state/: owns the weights and the optimizer state;
+# - fit/: training runs, with the loop of jdml.train;
+# - nans, persistent_cache: find_nan, and JAX's compilation cache.
 
 from typing import TYPE_CHECKING
 

@@ -1,6 +1,6 @@
 """Validates the arguments of ``Trainer`` and its methods, so that mistakes fail early.
 
-The constructor's keyword options are validated separately, in :mod:`.options`.
+The constructor's keyword options are validated separately, in :mod:`jdml.train.task.options`.
 """
 
 import os

@@ -1,7 +1,7 @@
 """Recognizes the arrays of the state to which a step only adds, such as a histogram.
 
-``step.consensus`` merges the states of the data-parallel replicas. For an integer array that
-differs between them, it asks here: returning the first replica's counter would lose counts.
+``step.consensus`` merges the states of the workers. For an integer array that differs between them,
+it asks here: returning the first worker's counter would lose counts.
 """
 
 from jax.extend.core import JaxprEqn

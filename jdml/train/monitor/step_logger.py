@@ -1,11 +1,11 @@
 """Turns the outputs of the training step into log records, with timings and bytes sent.
 
-The metrics log has one record (``row``) per step, although one *call* may run several steps.
+The metrics log has one record (``row``) per step, although one call may run several steps.
 
-With methods such as local SGD, workers only communicate at the end of a *round* of steps, and each
-holds its own metrics until then. Averaging them in every step would make all processes wait for the
-slowest, so calls are buffered until a round ends. The exchange is in a named conditional branch of
-the program, and the metric ``branch.<name>`` shows which branch ran.
+With methods such as local SGD, workers only communicate at the end of a round, and each holds its
+own metrics until then. Averaging them in every step would make all processes wait for the slowest,
+so calls are buffered until a round ends. The exchange is in a named conditional branch of the
+program, and the metric ``branch.<name>`` shows which branch ran.
 
 The buffered metrics usually travel with the message that precedes the exchange (see
 ``running/round_attachment.py``). The calls after that message then stay buffered for another round.

@@ -1,8 +1,8 @@
 """The gradient of DP-SGD: the sum of clipped per-example gradients, with noise.
 
 The Optax chain may do anything with a worker's gradient, including sending it, so each gradient
-that it receives must already be private. It is either the noisy mean over all data-parallel
-workers, or one worker's gradient with the full noise added (``Privacy.per_worker``).
+that it receives must already be private. It is either the noisy mean over all workers, or one
+worker's gradient with the full noise added (``Privacy.per_worker``).
 
 A *sample* is one Poisson-sampled batch, padded to a fixed size; ``sample.present`` marks the real
 examples.

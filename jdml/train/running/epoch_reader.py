@@ -1,4 +1,4 @@
-"""Reads the user's iterable, the *source*, epoch after epoch. ``loaders`` saves its position."""
+"""Reads the source epoch after epoch. ``loaders`` saves its position."""
 
 import contextlib
 import copy

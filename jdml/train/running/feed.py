@@ -2,8 +2,7 @@
 
 In a multi-process job, a step hangs if one process has no batch, or a batch of another shape. The
 processes therefore first *vote*: they exchange a short summary of their batches through the step's
-``BatchPlacer``. One vote can cover a *group* of consecutive calls of the step (see
-``call_groups``).
+``BatchPlacer``. One vote can cover a group of calls (see ``call_groups``).
 
 Batches may be read ahead of training, so the feed records the data position before each one. A
 checkpoint stores the position of the first batch that has not been trained on. Positions are passed

@@ -4,10 +4,10 @@ The training loop needs ``next(data)``, ``data.state()`` and ``data.restore(stat
 :func:`make_resumable` provides this interface for functions, lists, Grain, Hugging Face's
 ``IterableDataset`` and torchdata's ``StatefulDataLoader``, without importing those libraries.
 
-The user's iterable is called the *source*. A saved *position* has one entry per process, with the
-epoch, the numbers of batches and examples read, and the source's native state if it has one. In an
-entry, ``position`` and ``arrays`` encode that native state, and ``rows`` is the largest batch size.
-``first`` and ``last`` are the fingerprints of the epoch's first batch and of the latest one.
+A saved *position* has one entry per process, with the epoch, the numbers of batches and examples
+read, and the source's native state if it has one. In an entry, ``position`` and ``arrays`` encode
+that native state, and ``rows`` is the largest batch size. ``first`` and ``last`` are the
+fingerprints of the epoch's first batch and of the latest one.
 """
 
 import base64

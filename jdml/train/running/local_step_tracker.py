@@ -2,9 +2,9 @@
 
 A collective hangs if one process never starts it, or runs a program for different shapes. All
 processes therefore compare their batches before a step in which workers exchange data. With methods
-such as local SGD, most steps are *local*: they have no exchange. Before a local step, batches are
-only compared within each group of processes that still communicate, such as the hosts that shard
-one worker's model with FSDP.
+such as local SGD, most steps are local steps. Before a local step, batches are only compared within
+each set of processes that still communicate, such as the hosts that shard one worker's model with
+FSDP.
 """
 
 from collections.abc import Callable, Collection

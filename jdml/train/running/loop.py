@@ -5,9 +5,6 @@ then evaluates, saves or stops if that is due. A non-finite loss stops the run o
 the last checkpoint. After any other error, the loop tries to save the completed steps. If a stop
 signal has arrived, which may have killed a loader's workers, it then returns instead of raising.
 
-A *call* runs ``steps_per_call`` steps. A *group* is the calls of one iteration: usually one, but
-more for short steps in multi-process CPU jobs. With methods such as local SGD, workers take *local
-steps* without communication, and a *round* of these ends with an exchange.
 ``step.placer.is_active`` is true if the step runs in several processes.
 """
 

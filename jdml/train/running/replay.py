@@ -7,8 +7,7 @@ recomputed by replaying the recorded batches from a *base state*.
 The base state is the newest checkpoint or a copy in host memory. A copy is used until the loop's
 first checkpoint, and a small state is copied again periodically to keep the replay short.
 
-A *call* runs the compiled step on one batch. ``live`` holds the current state, and ``live.number``
-counts its completed steps.
+``live`` holds the current state, and ``live.number`` counts its completed steps.
 """
 
 import contextlib

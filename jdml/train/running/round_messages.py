@@ -1,8 +1,6 @@
 """Reports when a run's evaluations or checkpoints are not aligned with its rounds.
 
-In distributed training methods such as local SGD and DiLoCo, a *round* is a series of steps without
-communication that ends with an exchange between workers. Evaluating or saving mid-round forces an
-extra synchronization.
+Evaluating or saving mid-round forces an extra synchronization.
 """
 
 from collections.abc import Callable

@@ -1,9 +1,8 @@
 """Tracks which training steps end a round, so that evaluations and saves can align with them.
 
-In distributed training methods such as local SGD and DiLoCo, workers train separate models for a
-*round* of steps, and then exchange them. The method has a step counter of its own, which differs
-from the run's if the method was added on a resume or if steps were skipped. Round ends are
-therefore read from the ``branch.*`` metrics, which show whether a step ran the exchange.
+A method such as local SGD or DiLoCo has a step counter of its own, which differs from the run's if
+the method was added on a resume or if steps were skipped. Round ends are therefore read from the
+``branch.*`` metrics, which show whether a step ran the exchange.
 """
 
 from collections import deque

@@ -1,7 +1,7 @@
 """Decides after which steps the training loop saves, evaluates and ends.
 
 Saves and evaluations are due at multiples of their intervals. With a method such as local SGD,
-whose workers only communicate at the end of a *round* of steps, they can be postponed until then.
+whose workers only communicate at the end of a round, they can be postponed until then.
 """
 
 import dataclasses

@@ -4,9 +4,9 @@ A checkpoint names its arrays by path, and a path holds the position in the chai
 ``clip_by_global_norm`` before Adam therefore turns ``opt_state/1/0/mu`` into ``opt_state/2/0/mu``,
 and a wrapper such as ``apply_if_finite`` into ``opt_state/inner_state/1/0/mu``.
 
-The state of each transformation is a NamedTuple, called an *entry* here. An entry of the new chain
-is restored from a saved subtree that has exactly the same fields and shapes. Entries inside a
-wrapper are matched first, so that only the wrapper's fields remain under its path.
+An entry of the new chain is restored from a saved subtree that has exactly the same fields and
+shapes. Entries inside a wrapper are matched first, so that only the wrapper's fields remain under
+its path.
 """
 
 from collections.abc import Callable, Collection, Iterator

@@ -1,8 +1,7 @@
 """Builds the messages that report how a restored state differs from the saved one.
 
-``ScriptChanges`` logs them when a run resumes with different workers, dtypes, optimizer or
-*methods*. A method is a distributed training algorithm in the Optax chain, such as DiLoCo. A
-*residual* is the compression error that a worker has not sent yet.
+``ScriptChanges`` logs them when a run resumes with different workers, dtypes, optimizer or methods.
+A *residual* is the compression error that a worker has not sent yet.
 """
 
 import re

@@ -5,7 +5,7 @@ module adds:
 
 - a checksum (digest) of every array, which is verified when the array is read, with a fallback to
   the newest checkpoint that passes;
-- a JSON metadata *record*, with which a checkpoint of another model or configuration is rejected
+- a JSON metadata record, with which a checkpoint of another model or configuration is rejected
   before any array is read;
 - errors that name the original cause and the path;
 - a check that the folder holds nothing but checkpoints of this library.

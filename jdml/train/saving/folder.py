@@ -1,6 +1,6 @@
 """Lists, validates and cleans up a checkpoint folder, and explains file system errors.
 
-The folder has one subfolder per step, with the arrays and a JSON metadata file, the *record*.
+The folder has one subfolder per step, with the arrays and the record.
 
 On a disk, the folder of a step gets its final name when all of its files are written. In a bucket,
 folders cannot be renamed atomically; there a step is complete when it contains the object that

@@ -1,7 +1,6 @@
 """Defines and reads the descriptions of a run's distributed training methods in checkpoints.
 
-A *method* is an Optax transformation that communicates between workers, such as DiLoCo. Its saved
-description lets a restore locate its state and detect changed settings.
+A method's saved description lets a restore locate its state and detect changed settings.
 
 The descriptions are in the optional ``methods`` entry of the checkpoint's metadata, which has a
 ``format``, the number of ``workers``, and the list ``described`` of :class:`SavedMethod`. The entry

@@ -1,10 +1,9 @@
 """Matches a state's distributed training methods to those in a checkpoint.
 
-A *method* is an Optax transformation that communicates between workers, such as DiLoCo. It is
-paired with the saved method of the same name or, if the checkpoint has no description of it, with a
-saved state that has its fields. Each field is then restored if the saved one is compatible, and
-initialized otherwise. If an optimizer nested in a method has a new state structure, it is left to
-:mod:`jdml.train.saving.chain`.
+Each method is paired with the saved method of the same name or, if the checkpoint has no
+description of it, with a saved state that has its fields. Each field is then restored if the saved
+one is compatible, and initialized otherwise. If an optimizer nested in a method has a new state
+structure, it is left to :mod:`jdml.train.saving.chain`.
 
 Two changes cannot be detected: a constant in a nested optimizer, such as ``outer=``, and a function
 that keeps its name.

@@ -1,7 +1,7 @@
 """Finds the Optax states in a tree, and matches each to the one saved at the same path.
 
-``chain`` matches the states of single transformations (*entries*). This module matches whole
-chains, and decides whether a chain is still the same optimizer.
+``chain`` matches the single entries of an Optax chain. This module matches whole chains, and
+decides whether a chain is still the same optimizer.
 """
 
 from collections.abc import Collection

@@ -1,7 +1,7 @@
 """Reads one checkpoint for ``Checkpointer.restore``.
 
-It matches the requested leaves against the checkpoint's JSON metadata (its *record*), reads the
-arrays, verifies their checksums (digests), and converts them to the requested state.
+It matches the requested leaves against the checkpoint's record, reads the arrays, verifies their
+checksums (digests), and converts them to the requested state.
 
 Only missing files and wrong bytes make a checkpoint *damaged*. If the storage refuses a read or
 does not answer, all processes raise ``OSError``, and no older checkpoint is tried.

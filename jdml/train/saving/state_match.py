@@ -3,9 +3,9 @@
 This lets a run resume after its optimizer or its number of workers has changed. Leaves are matched
 in this order:
 
-1. The states of distributed training *methods*, such as DiLoCo, are matched field by field.
-2. If the paths in the rest of an optimizer's state have changed, each transformation's state (an
-   *entry*) is matched by its structure.
+1. The states of methods, such as DiLoCo, are matched field by field.
+2. If the paths in the rest of an optimizer's state have changed, each entry is matched by its
+   structure.
 3. All other leaves, including the parameters, must have the same path as in the checkpoint.
 4. Leftover moments of Adam are transferred to a newly added variant of Adam.
 5. If a method that merges weights was removed, the parameters start from its merged model.

@@ -1,7 +1,7 @@
 """Computes the trained model from a checkpoint's arrays, as ``step.consensus`` does from a state.
 
-The copies of the workers (data-parallel replicas) are averaged, unless a method stores its own
-result, as ADMM does. A schedule-free optimizer gives its evaluation weights.
+The copies of the workers are averaged, unless a method stores its own result, as ADMM does. A
+schedule-free optimizer gives its evaluation weights.
 """
 
 import functools

@@ -1,9 +1,9 @@
 """Infers how a leaf is distributed over workers, to decide if a saved leaf can restore it.
 
-With K data-parallel workers, an array of logical shape ``[m, n]`` has one of three layouts:
+With K workers, an array of logical shape ``[m, n]`` has one of three layouts:
 
 - ``[m, n]``: all workers share it;
-- ``[K, m, n]``: each worker has a separate value, along a leading *worker dim*;
+- ``[K, m, n]``: each worker has a separate value, along the worker dim;
 - ``[K, m / K, n]``: each worker holds a slice (here of dim 0), as in a parameter server.
 
 A saved leaf can restore a leaf of the state if their logical shapes are equal.

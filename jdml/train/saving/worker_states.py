@@ -3,10 +3,10 @@
 A training step knows the :class:`WorkerState` of its own state; see :func:`describe_step`. That of
 ``jdml.jit(workers=)`` must be recognized in the tree that a user saves or restores.
 
-That state consists of the user's own objects, with a leading *worker dim* on every array, so it
-cannot carry a description. The step therefore registers a :class:`WorkerState`, and a
-``Checkpointer`` looks for its parts by their mesh, paths and types. The user may put the parts into
-other containers, add entries, or leave some out.
+That state consists of the user's own objects, with a worker dim on every array, so it cannot carry
+a description. The step therefore registers a :class:`WorkerState`, and a ``Checkpointer`` looks for
+its parts by their mesh, paths and types. The user may put the parts into other containers, add
+entries, or leave some out.
 
 Descriptions hold no arrays, and are kept until the process ends, because a state may be saved after
 its step has been garbage-collected.

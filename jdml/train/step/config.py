@@ -1,8 +1,8 @@
 """The validated, immutable configuration of a training step.
 
-``make_step`` and the ``Trainer`` create a ``StepConfig``, and the rest of this package reads it. A
-*worker* is one data-parallel replica, which runs the Optax chain on its local gradients. A step
-without workers is a single SPMD program on the global batch.
+``make_step`` and the ``Trainer`` create a ``StepConfig``, and the rest of this package reads it.
+Each worker runs the Optax chain on its local gradients. A step without workers is a single SPMD
+program on the global batch.
 """
 
 import dataclasses

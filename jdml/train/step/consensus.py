@@ -1,9 +1,9 @@
 """Averages the workers' models outside the training step.
 
-With methods such as local SGD, each worker (data-parallel replica) has a copy of the model, and the
-copies are stacked along a leading *worker dim*. Right after a communication round they are usually
-equal. An uncompressed all-reduce would then needlessly send more bytes than several compressed
-rounds, so workers in different processes first compare checksums.
+With methods such as local SGD, each worker has a copy of the model, and the copies are stacked
+along the worker dim. Right after a communication round they are usually equal. An uncompressed
+all-reduce would then needlessly send more bytes than several compressed rounds, so workers in
+different processes first compare checksums.
 """
 
 import functools

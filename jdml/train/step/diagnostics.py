@@ -1,8 +1,7 @@
 """Computes the metrics that a training step adds to those of its loss.
 
 They are the metrics in the optimizer's state, the gradient norm and the learning rate of
-``diagnostics=True``, and the gradients that ``verify`` compares. None adds to the training state. A
-*worker* is one data-parallel replica.
+``diagnostics=True``, and the gradients that ``verify`` compares. None adds to the training state.
 """
 
 from typing import Any

@@ -2,11 +2,7 @@
 
 ``UpdateFunction.step`` takes a gradient, runs the Optax chain, and assembles the new state. How the
 gradient is computed, such as per worker or with privacy, is up to its kind
-(``jdml.step.build.gradients``).
-
-A *worker* is one data-parallel replica. Leaves that differ between workers have a leading *worker
-dim*, and trees of *flags* mark them with True. With *local steps*, workers communicate only inside
-the chain. The public interface is in ``make.py``.
+(``jdml.step.build.gradients``). The public interface is in ``make.py``.
 """
 
 import dataclasses

@@ -1,10 +1,10 @@
 """Averages per-worker metrics on the host, using one message for many steps.
 
-With ``local_steps=True``, workers (data-parallel replicas) do not communicate in every step, so
-each keeps its metrics. ``TrainStep.mean_metrics`` later calls this module to compute the same means
-as an ordinary step (``loss/worker_weighting.py``). If the loss returns a *count* of examples or
-tokens, the means are weighted by it. A process that has a device of every worker reads all values
-directly and sends nothing.
+With ``local_steps=True``, workers do not communicate in every step, so each keeps its metrics.
+``TrainStep.mean_metrics`` later calls this module to compute the same means as an ordinary step
+(``jdml.step.build.gradients.worker_weighting``). If the loss returns a count, the means are
+weighted by it. A process that has a device of every worker reads all values directly and sends
+nothing.
 """
 
 import base64

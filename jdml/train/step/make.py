@@ -1,7 +1,5 @@
 """One training step on a mesh: gradients on each worker, then an Optax chain with communication.
 
-A *worker* is one position on the worker mesh axis, that is, one data-parallel replica.
-
 1. All workers compute ``value_and_grad(loss)`` in parallel
    (``jdml.step.build.gradients.worker_map``). The other mesh axes stay automatic.
 2. The chain's ``update`` runs in a ``shard_map`` that is manual over the worker axis only, or

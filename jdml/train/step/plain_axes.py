@@ -1,7 +1,7 @@
 """Lets the workers train one model along axes on which their Optax chain exchanges nothing.
 
-A *worker* is one data-parallel replica. With ``optax.adam`` alone, each would follow the gradient
-of its own samples. The step therefore puts an exact mean in front of such a chain.
+With ``optax.adam`` alone, each worker would follow the gradient of its own samples. The step
+therefore puts an exact mean in front of such a chain.
 """
 
 from collections.abc import Sequence

@@ -1,10 +1,10 @@
 """Predicts in which future steps the workers will communicate, before these steps are dispatched.
 
-A distributed training method such as local SGD communicates only in some steps (*rounds*). It
-decides this on the devices, in a named conditional (:func:`jdml.communicate.branch.choose`), but
-the training loop needs to know in advance. The decision usually depends only on step counters. This
-module scans the Optax chain over the next steps, and eliminates all code that the branch indices
-do not need. For local SGD, this is what remains::
+A method such as local SGD communicates only in the steps that end a round. It decides this on the
+devices, in a named conditional (:func:`jdml.communicate.branch.choose`), but the training loop
+needs to know in advance. The decision usually depends only on step counters. This module scans the
+Optax chain over the next steps, and eliminates all code that the branch indices do not need. For
+local SGD, this is what remains::
 
     for _ in range(HORIZON):
         steps += 1

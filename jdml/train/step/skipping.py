@@ -1,7 +1,7 @@
 """Undoes the effects of a step whose loss or gradients are not finite.
 
 A step is skipped by ``skip_not_finite``, or by a loss scale, which keeps the parameters and the
-optimizer's state itself. A *worker* is one data-parallel replica.
+optimizer's state itself.
 """
 
 import functools

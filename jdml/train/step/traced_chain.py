@@ -1,15 +1,13 @@
 """Traces an Optax chain to find its state, and which arrays come to differ between workers.
 
-A *worker* is one data-parallel replica, and a *method* is a transformation in the chain that
-communicates between workers. With ``mean_gradients``, the workers' parameters stay equal: they are
-in *lockstep*. With local SGD they differ, so the step must store a copy per worker.
+With ``mean_gradients``, the workers are in lockstep. With local SGD their parameters differ, so the
+step must store a copy per worker.
 
 Along a worker axis on which the chain exchanges nothing, as with a plain optimizer, it gets an
 exact mean of the gradients in front, so that the workers train one model.
 
-``layout.find_layout`` calls ``trace_chain`` before any array exists. Throughout, ``shapes`` is the
-pytree of one worker's abstract parameters, and *flags* are a pytree of booleans that are True for
-the leaves that differ between workers.
+``state_roles.declare_state`` calls ``trace_chain`` before any array exists. Throughout, ``shapes``
+is the pytree of one worker's abstract parameters.
 """
 
 import dataclasses

@@ -4,9 +4,6 @@ They are the host side of a training step: they place batches, hold the frozen p
 one-time checks, and fetch metrics. The builder jits their ``UpdateFunction``, and calls it on Auto
 mesh axes. Arrays with Explicit axes
 are converted on the way in and out.
-
-A *worker* is one data-parallel replica. Leaves of the state that differ between workers have a
-leading *worker dim*. A *method* is a distributed training algorithm in the Optax chain.
 """
 
 import contextlib

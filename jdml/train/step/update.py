@@ -1,10 +1,8 @@
 """Combines the workers' gradients and metrics, and runs the Optax chain on them.
 
-A *worker* is one data-parallel replica. The chain runs in a ``shard_map`` over the workers, where
-its transformations communicate. Arrays that differ between workers have a leading *worker dim*, and
-trees of *flags* mark them with True. If the loss returns a *count* of examples or tokens, the
-workers are weighted by it. With *local steps*, workers communicate only inside the chain, so the
-metrics keep their worker dim.
+The chain runs in a ``shard_map`` over the workers, where its transformations communicate. If the
+loss returns a count, the workers are weighted by it. With local steps, workers communicate only
+inside the chain, so the metrics keep their worker dim.
 """
 
 import functools

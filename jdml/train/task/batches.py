@@ -1,7 +1,6 @@
 """Converts the user's batches to arrays, and reports common mistakes.
 
-Batches are compared with the *example batch*, which the user passed to the Trainer's constructor
-and for which the step is planned and compiled.
+Batches are compared with the example batch, for which the step is planned and compiled.
 """
 
 from collections.abc import Callable, Container, Mapping

@@ -1,10 +1,10 @@
 """Checks whether averaging the model state across workers can be deferred.
 
-*Workers* are the positions on the ``data`` axis, each with its own weights, as in local SGD.
-By default, every step averages the workers' model states, such as BatchNorm statistics.
-``local_steps="auto"`` avoids that communication by averaging only when the model is read. This
-gives the same result under two conditions: the loss and its metrics do not read state that differs
-between workers, and the update is ``A · old + b`` with the same ``A`` on all workers::
+Here each worker has its own weights, as in local SGD. By default, every step averages the workers'
+model states, such as BatchNorm statistics. ``local_steps="auto"`` avoids that communication by
+averaging only when the model is read. This gives the same result under two conditions: the loss and
+its metrics do not read state that differs between workers, and the update is ``A · old + b`` with
+the same ``A`` on all workers::
 
     mean = 0.9 * mean + 0.1 * x.mean()   # can be deferred
     peak = maximum(peak, x.max())        # STATE_IS_NOT_AFFINE

@@ -1,9 +1,8 @@
 """Resolves ``local_steps="auto"``.
 
-In algorithms such as local SGD, the *workers* (the positions on the ``data`` axis) exchange weights
-only once per *round* of several steps. With *local steps*, they do not communicate at all in
-between, not even to average metrics. ``lay_out_task`` turns local steps on whenever that does not
-change the result.
+With methods such as local SGD, the workers exchange weights only once per round. With local steps,
+they do not communicate at all in between, not even to average metrics. ``lay_out_task`` turns local
+steps on whenever that does not change the result.
 """
 
 import jax

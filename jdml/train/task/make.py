@@ -1,8 +1,7 @@
 """Builds a ``Task`` by tracing the user's model, loss and optimizer.
 
-A task is the user's program as pure functions and shapes. Tracing validates the program, and shows
-which parameters are trained, which state the loss updates, and whether the Optax chain communicates
-between workers (the positions on the ``data`` axis). The Trainer's constructor calls
+Tracing validates the program, and shows which parameters are trained, which state the loss updates,
+and whether the Optax chain communicates between workers. The Trainer's constructor calls
 :func:`make_task`; the other public functions adapt or describe an existing task.
 
 Three overlapping sets of parameters appear below:
@@ -179,7 +178,7 @@ def _find_worker_effects(
     """Returns the loss's effects, and the reason for per-worker losses, if one is known yet.
 
     ``effects_with(axes)`` traces the loss with those axis names bound. Differing weights are
-    another reason, but only the built step reveals them, so ``choose_layout`` checks that later.
+    another reason, but only the declared state reveals them, so ``lay_out_task`` checks that later.
     """
     if (reason := find_per_worker_reason(options)) is not None:
         return effects_with([WORKERS]), reason

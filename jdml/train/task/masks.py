@@ -1,8 +1,7 @@
 """Detects which style of parameter paths an optimizer's masks and labels expect.
 
-A Linen weight has the *full* path ``params/dense/bias`` in the model, but an ordinary training loop
-shows the optimizer the *short* path ``dense/bias``. A mask that is written for one style may
-silently select the wrong weights in the other.
+A model has full paths, but an ordinary training loop shows the optimizer short paths. A mask that
+is written for one style may silently select the wrong weights in the other.
 
 For ``optimizer_paths="auto"``, the Optax chain is traced with both styles. If the updates differ,
 each style is traced again with meaningless key names. The masks are written for the style whose

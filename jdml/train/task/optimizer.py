@@ -1,10 +1,8 @@
 """Finds out how to call the user's Optax chain, and adapts it to the training step.
 
 Chains differ in the keywords that ``update`` accepts: ``value`` is the loss, and ``wire`` holds the
-random key and sharding information for communication between *workers*, the positions on the
-``data`` axis. They also differ in the parameter tree that their masks expect. A weight has a *full*
-path in the model, such as ``params/dense/bias``, and a *short* path in the tree that its
-framework's usual loop passes to the optimizer, such as ``dense/bias``. :func:`find_optimizer_call`
+random key and sharding information for communication between workers. Chains also differ in the
+parameter tree that their masks expect, with full or with short paths. :func:`find_optimizer_call`
 tries the combinations by tracing.
 """
 

@@ -1,8 +1,8 @@
 """The reasons why each worker may need a separate loss on its shard of the batch.
 
-Workers are the positions on the ``data`` axis. By default they compute one loss on the global
-batch, as with a plain optimizer, and only exchange their partial gradients. Per-worker losses can
-give a different result (with BatchNorm, for example), so the Trainer logs the reason for them.
+By default the workers compute one loss on the global batch, as with a plain optimizer, and only
+exchange their partial gradients. Per-worker losses can give a different result (with BatchNorm, for
+example), so the Trainer logs the reason for them.
 """
 
 import enum

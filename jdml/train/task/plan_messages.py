@@ -1,9 +1,7 @@
 """The log messages that tell the user how the Trainer runs its step.
 
-The *task* is what the step computes, and the *plan* is how: mesh, specs, rewrites and memory
-savings. *Workers* are data-parallel replicas whose Optax chain does the communication. The Trainer
-logs the layout in its constructor, unless compiling may replace the mesh, and the rest before the
-first step. ``Trainer.explain`` shows all messages.
+The Trainer logs the layout in its constructor, unless compiling may replace the mesh, and the rest
+before the first step. ``Trainer.explain`` shows all messages.
 """
 
 import jax

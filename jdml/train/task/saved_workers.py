@@ -1,8 +1,8 @@
 """Lets a resumed run keep its number of workers, even if a new run would get another.
 
-*Workers* are the positions on the ``data`` axis, if the optimizer communicates over it, as local
-SGD does. Their number affects the result. A ``TaskPlanner`` plans the training step for one mesh,
-so such a run needs its own. ``TrainerState`` asks for it before ``fit`` or ``restore``.
+The number of workers affects the result. A ``TaskPlanner`` plans the training step for one mesh, so
+a run that keeps its workers needs its own planner. ``TrainerState`` asks for it before ``fit`` or
+``restore``.
 """
 
 import dataclasses

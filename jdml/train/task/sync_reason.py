@@ -1,8 +1,8 @@
 """The reasons why ``local_steps="auto"`` keeps workers synchronized in every step.
 
-In algorithms such as local SGD, the workers (the positions on the ``data`` axis) exchange weights
-only every few steps. In between, the Trainer drops all other communication too (metrics, model
-state), unless one of these reasons shows that this would change the result.
+In algorithms such as local SGD, the workers exchange weights only every few steps. In between, the
+Trainer drops all other communication too (metrics, model state), unless one of these reasons shows
+that this would change the result.
 """
 
 import enum

@@ -3,10 +3,6 @@
 A task defines *what* a training step computes, while a ``StepPlan`` defines *how* it is
 distributed. ``make_task`` creates the task, and the planner fills in the fields that depend on the
 mesh.
-
-If the Optax chain communicates over the ``data`` axis, the positions on that axis are called
-*workers*, and the transformations that communicate are called *methods*. Some, such as local SGD,
-communicate only once per *round* of several steps. A *codec* compresses what they send.
 """
 
 import dataclasses
@@ -175,7 +171,7 @@ class Task(LossTask):
     def for_mesh_search(self, num_devices: int) -> Self:
         """Predicts from the optimizer's description whether the workers' weights will differ.
 
-        Only the built step shows this for certain, but building it needs the mesh.
+        Only the declared state shows this for certain, but declaring it needs the mesh.
         """
         task = super().for_mesh_search(num_devices)
         if not self.workers_share_loss:

@@ -1,10 +1,7 @@
 """Runs the Trainer's step for the verifier (:mod:`jdml.step.verify`), and supplies its reference.
 
-The *reference* is the user's program as one device would run it. The step runs on a copy of the
+The reference is the user's program as one device would run it. The step runs on a copy of the
 state, and is modified only to return its gradients as well.
-
-A ``Task`` holds the loss, the optimizer, the batch shapes and the options from which a step is
-built. *Workers* are data-parallel replicas, and a *codec* compresses what devices send.
 """
 
 import dataclasses

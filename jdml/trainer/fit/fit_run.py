@@ -1,8 +1,7 @@
 """Runs one call of ``Trainer.fit``, using the training loop of ``jdml.train``.
 
 ``FitRun`` connects that loop to the Trainer's state. With ``island=``, it uses the loop of
-``jdml.islands`` instead, in which independent jobs (*islands*) train one model through a shared
-store.
+``jdml.islands`` instead, in which independent jobs train one model through a shared store.
 """
 
 from __future__ import annotations

@@ -1,9 +1,7 @@
 """Translates the arguments of ``Trainer.fit`` into settings for the loop of ``jdml.train``.
 
 This is where ``fit`` gets its defaults: when to evaluate, when to save, and which checkpoints to
-keep. They depend on ``planner.task`` (the user's loss, optimizer and options), and on the settings
-that an existing run has stored. *Workers* are the positions on the ``data`` axis, if the optimizer
-communicates over it. An *island* is a separate job that trains with others through a shared store.
+keep. They depend on ``planner.task``, and on the settings that an existing run has stored.
 """
 
 from __future__ import annotations

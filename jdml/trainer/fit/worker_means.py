@@ -1,9 +1,9 @@
 """Averages metrics and model state over workers, to hide automatic local steps from user code.
 
-*Workers* are the positions on the ``data`` axis. With *local steps*, as in local SGD, they
-communicate only every few steps, so metrics and model state have a leading dim with one entry per
-worker. If ``local_steps="auto"`` chose this, ``Trainer.step`` and ``fit``'s ``between=`` hook must
-still see what an ordinary step would give. Computing those means synchronizes the workers.
+With local steps, as in local SGD, the workers communicate only every few steps, so metrics and
+model state have a worker dim. If ``local_steps="auto"`` chose this, ``Trainer.step`` and ``fit``'s
+``between=`` hook must still see what an ordinary step would give. Computing those means
+synchronizes the workers.
 """
 
 import functools

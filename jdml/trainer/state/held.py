@@ -6,9 +6,7 @@ state, including the optimizer state (``HeldTrainState``). ``TrainerState`` swit
 Both can be offloaded to the host while a replacement is built, and return to the devices on their
 next use. The devices therefore never hold two states, and a failed replacement loses nothing.
 
-Each refers to a ``TaskPlanner``, which has the mesh and the training step,
-and the user's loss, optimizer and options (``planner.task``). *Workers* are the positions on the
-``data`` axis, if the optimizer communicates over it; each may have its own weights.
+Both kinds refer to their planner. If the task has workers, each may have its own weights.
 """
 
 import functools

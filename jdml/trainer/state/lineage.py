@@ -1,7 +1,7 @@
 """Tracks which checkpoints a training state descends from, and saves the state safely.
 
 The lineage tells ``fit`` whether to continue from the state in memory or to resume from the folder,
-and keeps ``save`` from overwriting an unrelated run. A *record* is a checkpoint's JSON metadata.
+and keeps ``save`` from overwriting an unrelated run.
 """
 
 import dataclasses

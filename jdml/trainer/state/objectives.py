@@ -1,10 +1,10 @@
 """Detects that a script has changed its loss or optimizer, but reuses a finished run's folder.
 
 ``fit`` has no step left to take there, and would silently return the weights of the old settings.
-An *objective* is a loss with an optimizer. A checkpoint's JSON metadata (its *record*) lists all
-that the run has had, with None for an unknown one. The loss and the optimizer each have a digest of
-their jaxpr, and one of the *circumstances*, such as library versions and device counts, that may
-change the jaxpr of an unchanged script. Jaxprs are compared only under equal circumstances.
+An *objective* is a loss with an optimizer. A checkpoint's record lists all that the run has had,
+with None for an unknown one. The loss and the optimizer each have a digest of their jaxpr, and one
+of the *circumstances*, such as library versions and device counts, that may change the jaxpr of an
+unchanged script. Jaxprs are compared only under equal circumstances.
 """
 
 import sys

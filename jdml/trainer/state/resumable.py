@@ -1,7 +1,7 @@
 """Checks that the user's current model, loss and options (the ``Task``) can resume a saved run.
 
-The checks read only a checkpoint's JSON metadata, its *record*, so that a mismatch gives a clear
-error before any array is read.
+The checks read only a checkpoint's record, so that a mismatch gives a clear error before any array
+is read.
 """
 
 from collections.abc import Sequence

@@ -1,8 +1,8 @@
 """Supports rewinding: branching a new run from an earlier checkpoint of another run.
 
 ``restore(folder, step=N)`` marks the state with its origin. ``fit`` in an empty folder then saves
-that state there, and resumes from it like any run. Nothing is written to the original folder.
-The origin is stored with the data loader's position, in a checkpoint's JSON metadata (*record*).
+that state there, and resumes from it like any run. Nothing is written to the original folder. The
+origin is stored with the data loader's position, in a checkpoint's record.
 """
 
 from pathlib import Path

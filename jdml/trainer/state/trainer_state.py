@@ -1,10 +1,8 @@
 """Owns the weights and the optimizer state of a ``Trainer``, and controls every change to them.
 
 ``step`` and ``fit`` advance the state. ``restore``, ``load`` and a ``fit`` in another run's folder
-replace it with a state built by :mod:`.transitions`. Each state has a *planner*, which plans and
-builds its training step for a *task*: the user's loss, optimizer and options. There can be several
-planners, because the loss may be retraced, and a resumed run keeps its number of *workers* (the
-positions on the ``data`` axis, if the optimizer communicates over it).
+replace it with a state built by :mod:`.transitions`. Each state has a planner. There can be several
+planners, because the loss may be retraced, and a resumed run keeps its number of workers.
 """
 
 import contextlib

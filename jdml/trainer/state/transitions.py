@@ -3,9 +3,6 @@
 Each ``from_*`` function takes the current state, ``held``, and returns a new one. The current state
 may be offloaded to the host to free device memory, but stays intact. The caller, ``TrainerState``,
 installs the result, so a failure leaves the Trainer unchanged.
-
-A *planner* has the mesh and the training step of a state, and a *record* is a checkpoint's JSON
-metadata. *Workers* are the positions on the ``data`` axis, if the optimizer communicates over it.
 """
 
 from typing import Any

@@ -1,9 +1,9 @@
 """Measures how many bytes the loss and the optimizer each send between workers.
 
-When the workers (data-parallel replicas) compute one shared loss on the global batch, the loss
-itself may communicate, for example to gather embeddings for a contrastive loss. A compression codec
-in the Optax chain does not apply to that traffic. This module reads both amounts from the compiled
-step, and logs a message if the loss cancels much of the codec's savings.
+When the workers compute one shared loss on the global batch, the loss itself may communicate, for
+example to gather embeddings for a contrastive loss. A compression codec in the Optax chain does not
+apply to that traffic. This module reads both amounts from the compiled step, and logs a message if
+the loss cancels much of the codec's savings.
 """
 
 import logging

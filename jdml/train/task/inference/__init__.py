@@ -2,6 +2,6 @@
 
 - ``evaluation`` and ``prediction`` implement the Trainer's methods; ``programs`` holds both.
 - ``inputs`` interprets what the user passes to them, and ``finite_batches`` iterates over it.
-- ``forward`` compiles their programs, and ``context`` has what these take from training.
+- ``context`` compiles their programs, and has what these take from training.
 - ``streams`` carries the model's random streams from batch to batch.
 """

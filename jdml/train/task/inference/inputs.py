@@ -1,6 +1,6 @@
 """Interprets the batches for evaluation or prediction, by comparing them with the example batch.
 
-The *example* is the batch with which the Trainer was created, ``task.batch``.
+The example batch is ``task.batch``.
 """
 
 from collections.abc import Iterable

@@ -1,7 +1,7 @@
 """Implements ``Trainer.predict``, which returns the model's outputs for one batch or for many.
 
-``ForwardProgram`` compiles the call for the training mesh. The *example* is the batch with which
-the Trainer was created, and the *random streams* are the model's RNG keys and counters.
+``ForwardProgram`` compiles the call for the training mesh. The *random streams* are the model's RNG
+keys and counters.
 """
 
 import collections

@@ -1,7 +1,6 @@
 """Runs the Trainer on the user's own mesh, which ``jdml.step.capture.user_mesh`` finds.
 
-That mesh may have any axis names and Explicit axes. jdml plans on a copy of it, the *planner's
-mesh*, whose axes are Auto and have jdml's names, such as ``data`` and ``model``.
+That mesh may have any axis names and Explicit axes. jdml plans on the planner's mesh instead.
 
 - ``choice`` decides whether to take that mesh, and traces the task for it.
 - ``model_tracer`` calls the model on it, and knows the layout that the user gave the weights.

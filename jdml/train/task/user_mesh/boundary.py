@@ -1,8 +1,7 @@
 """Converts the arrays and the current mesh on the way into and out of the Trainer.
 
-The *user's mesh* may have any axis names, and Explicit axes. The rest of the Trainer sees only the
-*planner's mesh*: the same devices, with Auto axes that have jdml's names, such as ``data`` and
-``model``. Converting an array only relabels its sharding. If the meshes are equal, nothing changes.
+The rest of the Trainer sees only the planner's mesh, and never the user's. Converting an array only
+relabels its sharding. If the meshes are equal, nothing changes.
 """
 
 import contextlib

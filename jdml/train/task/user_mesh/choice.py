@@ -3,10 +3,6 @@
 ``mesh=`` decides if it is given. Otherwise the *ambient* mesh is a candidate: that of
 ``jax.set_mesh``, or the one that the weights are on. The Trainer adopts it if the program needs it,
 or if it suits the program and cannot change its result. Otherwise jdml plans a mesh later.
-
-The *task* is the traced loss and optimizer. A ``UserMesh`` pairs the user's mesh with the
-*planner's*: the same devices, with Auto axes that are named for their *roles*, such as ``data``.
-*Workers* are the positions on that axis, if the optimizer communicates over it.
 """
 
 import dataclasses

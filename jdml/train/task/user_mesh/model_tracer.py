@@ -1,9 +1,9 @@
 """Traces the user's model under the mesh and the shardings that its code is written for.
 
-The Trainer's programs run on the *planner's mesh*: the user's devices, with Auto axes that have
-jdml's names. Model code may instead name the user's axes, or rely on Explicit shardings. The base
-class traces such code on the user's mesh, and replays it on the planner's. This class supplies the
-specs that the weights and the batch would have in the user's own program.
+The Trainer's programs run on the planner's mesh. Model code may instead name the user's axes, or
+rely on Explicit shardings. The base class traces such code on the user's mesh, and replays it on
+the planner's. This class supplies the specs that the weights and the batch would have in the user's
+own program.
 """
 
 import functools
