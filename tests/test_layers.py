@@ -208,6 +208,18 @@ def test_every_import_follows_the_arrows():
     assert not broken, "\n".join(broken)
 
 
+def test_only_the_drivers_run_the_loss_passes():
+    """So the order of the passes stands in one place. ``jdml plan`` has no task to give them."""
+    found = {
+        module
+        for module, is_package, path in sources()
+        for _, name in imported_names(path.read_text("utf-8"), module, is_package)
+        if module.startswith("jdml") and name.endswith(".run_loss_passes")
+    }
+    drivers = {"jdml.compiler.drivers.loss", "jdml.compiler.drivers.forward"}
+    assert found == drivers | {"jdml.plan.loss_case"}
+
+
 def test_private_names_of_jax_and_orbax_are_imported_where_they_are_used():
     """A new release that renames one then breaks one feature, and not the import of jdml."""
     found = [
@@ -322,7 +334,7 @@ def test_the_table_has_no_way_back():
         ("jdml.estimators.base", "from jdml.train.step.make import make_step"),
         ("jdml.train.running.loop", "from jdml.text import Batches"),
         ("jdml.train.running.loop", "from jdml import Trainer"),
-        ("jdml.custom_step.step", "from jdml.train.task.options import x"),
+        ("jdml.custom_step.step", "from jdml.trainer.arguments import x"),
         ("jdml.trainer.trainer", "from jdml.custom_step import jit"),
         ("jdml.compiler.task", "from jdml.train.task.task import Task"),
         ("jdml.compiler.loss_passes.remat", "from jdml.compiler.costs import roofline"),

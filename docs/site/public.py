@@ -22,7 +22,7 @@ UNLISTED = "Not in the reference"
 # Methods of TrainStep that only jdml's loop and checkpoints call; the reference leaves them out.
 INTERNAL_METHODS = (
     *("config", "for_caller", "frozen_shapes", "function", "get_planner", "initial_leaves"),
-    *("layout", "run_monitored"),
+    *("layout", "lower_program", "run_monitored"),
 )
 
 

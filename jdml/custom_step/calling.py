@@ -28,9 +28,9 @@ from jdml.custom_step.runner import StepRunner
 from jdml.custom_step.runner_cache import RunnerCache, RunnerMatch
 from jdml.custom_step.signature import ProgramSignature
 from jdml.custom_step.stages import CompiledStep
-from jdml.custom_step.step_log import StepLog
 from jdml.runtime.watchdog import set_status
 from jdml.sharding.multihost.arrays import is_deleted
+from jdml.step.call.step_log import StepLog
 from jdml.step.capture.arguments import CallArguments
 from jdml.step.capture.leaves import release_flax_cache, with_copied_objects
 from jdml.step.capture.parameters import check_donated

@@ -41,7 +41,6 @@ from jdml.custom_step.state_drafts import (
     draft_with_saved_workers,
 )
 from jdml.custom_step.step_layout import advising_on_size, lay_out
-from jdml.custom_step.step_log import StepLog
 from jdml.custom_step.workers.checks import check_workers
 from jdml.custom_step.workers.divergence import StepMonitor, find_monitors
 from jdml.custom_step.workers.loss_collectives import FlatWorkerStep
@@ -59,6 +58,7 @@ from jdml.sharding.paths import holds_modules
 from jdml.sharding.user_mesh.roles import UserMesh
 from jdml.step.build.program import StepProgram
 from jdml.step.call.planner import StepPlanner
+from jdml.step.call.step_log import StepLog
 from jdml.step.capture.arguments import CallArguments, parameter_positions
 from jdml.step.capture.leaves import list_nodes
 from jdml.step.capture.reader import CallStructure

@@ -12,9 +12,9 @@ from jdml.compiler.planning.kept_workers import plans_workers
 from jdml.custom_step.analysis.roles import StepAnalysis
 from jdml.custom_step.creation import PlannedState
 from jdml.custom_step.options import JitOptions
-from jdml.custom_step.step_log import StepLog
 from jdml.runtime.hosts import initialize
 from jdml.sharding.paths import leaves_with_paths
+from jdml.step.call.step_log import StepLog
 from jdml.step.capture.refs import to_ref_values
 from jdml.train.saving.checkpointer import Checkpointer, Restored
 from jdml.train.saving.rewinding import find_chosen_step

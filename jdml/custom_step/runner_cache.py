@@ -23,7 +23,7 @@ from jdml.custom_step.arguments import LeafTypes, check_arguments, get_leaf_type
 from jdml.custom_step.fast_path import FastPath, RepeatedCall
 from jdml.custom_step.options import JitOptions
 from jdml.custom_step.runner import StepRunner
-from jdml.custom_step.step_log import StepLog
+from jdml.step.call.step_log import StepLog
 from jdml.step.capture.arguments import CallArguments
 from jdml.step.capture.reader import CallStructure
 from jdml.step.capture.variables import check_no_hijax

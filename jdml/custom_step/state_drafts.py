@@ -21,11 +21,11 @@ from jdml.custom_step.options import CALLER, JitOptions
 from jdml.custom_step.passed_batch import IndivisibleBatchError
 from jdml.custom_step.signature import ProgramSignature
 from jdml.custom_step.step_layout import advising_on_size, check_state_fits, lay_out
-from jdml.custom_step.step_log import StepLog
 from jdml.custom_step.workers.state_variation import StateArray
 from jdml.sharding.mesh import WORKERS
 from jdml.sharding.user_mesh.roles import UserMesh
 from jdml.step.call.planner import StepPlanner
+from jdml.step.call.step_log import StepLog
 from jdml.step.capture.arguments import CallArguments
 from jdml.step.capture.user_mesh import get_planner_mesh
 from jdml.train.saving.saved_mesh import SavedMesh

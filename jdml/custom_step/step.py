@@ -22,10 +22,11 @@ from jdml.custom_step.creation import PlannedState
 from jdml.custom_step.meshes import hiding_callers_mesh
 from jdml.custom_step.options import CALLER, JitOptions
 from jdml.custom_step.stages import LoweredStep
-from jdml.custom_step.step_log import StepLog
 from jdml.custom_step.workers.consensus import WorkerConsensus
+from jdml.runtime.console import print_message
 from jdml.sharding.multihost.example_order import known_orders
 from jdml.step.build.program import StepProgram
+from jdml.step.call.step_log import StepLog
 from jdml.step.capture.arguments import parameter_positions
 from jdml.step.capture.function import evaluate_shapes
 from jdml.step.capture.leaves import release_flax_cache
@@ -48,7 +49,7 @@ class CustomStep(StepCaller):
     def __init__(
         self, fun: Callable[..., Any], options: JitOptions, console: Console | None
     ) -> None:
-        super().__init__(fun, options, StepLog(console))
+        super().__init__(fun, options, StepLog(functools.partial(print_message, console)))
         checks.warn_of_unused_selectors(fun, options)
         self._consensus: WorkerConsensus | None = None
 

@@ -729,7 +729,7 @@ class Trainer:
         several processes, all must call this method before the first step, or if workers share a
         loss.
         """
-        with self._state.planner.muted():
+        with self._state.planner.log.muted():
             planned = self._state.planned_step
         return explain(describe_for_report(planned), self._log)
 

@@ -34,13 +34,14 @@ from jdml.sharding.user_mesh.created_specs import read_created_specs
 from jdml.sharding.user_mesh.explicit import restore_axis_types, with_auto_axes
 from jdml.sharding.user_mesh.roles import UserMesh
 from jdml.sharding.user_mesh.tracer import UserMeshTracer
-from jdml.step.capture.model_structure import ModelStructure, create_model, is_array, split_model
+from jdml.step.capture.model_structure import ModelStructure
 from jdml.step.capture.own_layout import OwnShardings, find_named_shardings
 from jdml.tracing.dataflow import find_needed_equations
 from jdml.tracing.interpret import get_constants, read_values, run_equations
 from jdml.tracing.signature import fingerprint
 from jdml.train.running.wide_integers import describe_wrapping, would_wrap
 from jdml.weights.loading.primitive import has_loads
+from jdml.weights.model_structure import create_model, is_array, split_model
 
 
 class InitialWeights:

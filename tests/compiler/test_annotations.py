@@ -11,7 +11,7 @@ import jdml
 from jdml.aggregate import mean_gradients
 from jdml.sharding import Rules
 from jdml.sharding.paths import as_pytree
-from tests.compiler.annotated_models import SGD, X, get_kernel, make_program
+from tests.compiler.annotated_models import SGD, X, get_kernel, make_program, plain_loss
 
 pytestmark = pytest.mark.slow
 
@@ -124,3 +124,26 @@ def test_rules_name_the_axes_that_a_worker_lacks(capsys):
 def test_rules_refuse_an_annotation_that_is_a_string(word):
     with pytest.raises(ValueError, match=rf"string '{word}'; .* such as \(None, '{word}'\)"):
         jdml.Trainer(*make_program("nnx", word), SGD, X, mesh=SIZES, rules=Rules())
+
+
+@pytest.mark.parametrize("uses_init", [True, False])
+@pytest.mark.parametrize("memory", [2.8e5, 6e5], ids=["weights", "step"])
+def test_a_custom_step_drops_annotations_that_need_too_much_memory(memory, uses_init, capsys):
+    create_model, loss_fn = make_program("linen", (None, None))
+
+    @jdml.jit(mesh={"model": 8}, memory=memory, donate_argnums=(0, 1))
+    def train_step(weights, opt_state, x):
+        loss, grads = jdml.value_and_grad(loss_fn)(weights, x)
+        updates, opt_state = SGD.update(grads, opt_state)
+        return optax.apply_updates(weights, updates), opt_state, loss
+
+    def create():
+        weights = create_model()
+        return weights, SGD.init(weights)
+
+    state = train_step.init(create, X) if uses_init else jax.device_get(create())
+    *state, _ = train_step(*state, X)
+    assert "does not fit in memory with them" in capsys.readouterr().out
+    weights, _, loss = train_step(*state, X)
+    assert float(loss) == plain_loss("linen", 1)
+    assert get_kernel(weights).sharding.spec == P(None, "model")

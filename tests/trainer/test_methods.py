@@ -12,9 +12,9 @@ from jdml.communicate.codecs import int8
 from jdml.communicate.topology import ring
 from jdml.islands import Island
 from jdml.sharding import make_mesh
-from jdml.step.capture.model_structure import split_model
 from jdml.train import PoissonSample, Privacy, dynamic_loss_scale, make_step
 from jdml.train.task.optimizer import find_optimizer_call
+from jdml.weights.model_structure import split_model
 from tests.aggregate.methods import METHODS
 from tests.support.sharded import assert_trainer_split
 from tests.trainer.programs import LINEAR, NNX, WIDTH, Program, assert_same, batch_at, error, make

@@ -14,6 +14,7 @@ Weights that are only read follow the rules too. The batch is found among the ot
 """
 
 import dataclasses
+import functools
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
@@ -32,7 +33,7 @@ from jdml.custom_step.options import read_selectors
 from jdml.custom_step.runner import StepRunner
 from jdml.custom_step.runner_cache import RunnerMatch
 from jdml.custom_step.step_layout import lay_out
-from jdml.custom_step.step_log import StepLog
+from jdml.runtime.console import print_message
 from jdml.runtime.garbage import collecting_rarely
 from jdml.runtime.warn import log_once_per_job
 from jdml.sharding.constrain import use_rules
@@ -48,6 +49,7 @@ from jdml.sharding.user_mesh.roles import UserMesh
 from jdml.step.build.program import StepProgram
 from jdml.step.build.unused_axes import warn_of_unused_axes
 from jdml.step.call.planner import StepPlanner
+from jdml.step.call.step_log import StepLog
 from jdml.step.capture.arguments import CallArguments
 from jdml.step.capture.reader import CallStructure
 from jdml.step.capture.tracebacks import with_short_tracebacks
@@ -141,7 +143,7 @@ def jit_step(
         argument_dims={} if sample_dims is None else sample_dims,
         host_batch=host_batch,
     )
-    return ShardedCaller(function, options, StepLog(None))
+    return ShardedCaller(function, options, StepLog(functools.partial(print_message, None)))
 
 
 class ShardedCaller(StepCaller):

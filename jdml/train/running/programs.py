@@ -127,7 +127,7 @@ class CompiledSteps:
             selected = self._selected
             if program is not selected.program:  # The planner has replaced a program that failed.
                 tree = state.tree() if isinstance(state, FlatState) else state
-                call = FlatStateCall(self._step.lower(tree, batch, _program=program).compile())
+                call = FlatStateCall(self._step.lower_program(program, tree, batch).compile())
                 selected = selected._replace(program=program, call=call)
             arguments = convert_axis_types(batch), *self._step.make_extra_args()
             results = call_on_auto_axes(

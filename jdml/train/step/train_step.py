@@ -526,17 +526,22 @@ class TrainStep:
         if metrics.keys() >= set(WATCHED_METRICS):
             self.monitor.after_steps(metrics, self.steps_per_call)
 
-    def lower(
-        self, state: AnyState, batch: PyTree, _program: StepProgram[UpdateFunction] | None = None
-    ) -> Any:
+    def lower(self, state: AnyState, batch: PyTree) -> Any:
         """Lowers the step like ``jax.jit(step).lower``, for arrays or ``ShapeDtypeStruct``s.
 
         Call the compiled program with ``(state, batch, *step.extra_args)``.
         """
         self._check_prepared("step.lower")
         batch = self.placer.to_global_shapes(batch)
+        with self._auto_axes(state, batch):
+            program = self.jitted_for(batch)
+        return self.lower_program(program, state, batch)
+
+    def lower_program(
+        self, program: StepProgram[UpdateFunction], state: AnyState, batch: PyTree
+    ) -> jax.stages.Lowered:
+        """Lowers one of this step's programs for a global batch."""
         with collecting_rarely(), self._auto_axes(state, batch) as (state, batch):
-            program = _program or self.jitted_for(batch)
             frozen = self.frozen or self.frozen_shapes
             arguments = state, batch, *get_extra_shapes(self._config, self.layout, frozen)
             self._check_trace(program, arguments)

@@ -9,7 +9,7 @@ import contextlib
 import dataclasses
 import functools
 import math
-from collections.abc import Callable, Hashable, Iterable, Iterator
+from collections.abc import Callable, Hashable
 from typing import cast
 
 import jax
@@ -30,6 +30,7 @@ from jdml.sharding.batches.samples import split_batch_shapes
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.platforms import fast_compile_options
 from jdml.step.call.planner import StepPlanner
+from jdml.step.call.step_log import StepLog
 from jdml.step.capture.tracebacks import with_short_tracebacks
 from jdml.step.layout.losses import allows_any_micro_batches, count_batch_shards
 from jdml.step.search.options import OtherLayouts
@@ -59,6 +60,7 @@ class TaskPlanner:
     Attributes:
       example: The planner of the step for the example batch.
       task_without_mesh: The given task, from which another mesh can be planned.
+      log: Logs each message on the plan once.
       is_mesh_seen: Set by the Trainer once the user has read the mesh, which must then stay.
       on_new_mesh: A callback that the Trainer sets, to learn when the mesh is replaced.
     """
@@ -74,10 +76,9 @@ class TaskPlanner:
         self.task_without_mesh = task
         self.is_mesh_seen = False
         self.on_new_mesh: Callable[[Mesh], None] = lambda mesh: None
-        self._log = log
+        self.log = StepLog(log)
         self._saved_record: Json = {}
         self._is_mesh_revisable = mesh is None and is_revisable(self.plan.mesh)
-        self._is_muted = False
         self._is_layout_withheld = False
         self._by_shapes: dict[Hashable, StepPlanner[UpdateFunction]] = {}
 
@@ -122,25 +123,11 @@ class TaskPlanner:
         self._saved_record = record
         self.example.saved = read_stored_plan(record)
 
-    @contextlib.contextmanager
-    def muted(self) -> Iterator[None]:
-        """Drops the messages on the plan, because a report is about to show them."""
-        self._is_muted = True
-        try:
-            yield
-        finally:
-            self._is_muted = False
-
-    def _log_plan(self, lines: Iterable[str]) -> None:
-        if not self._is_muted:
-            for line in lines:
-                self._log(line)
-
     def log_layout(self) -> None:
         """Logs the mesh and the advice on it; if it may be replaced, only once it is final."""
         self._is_layout_withheld = self._is_mesh_revisable and may_be_replaced(self.plan.mesh)
         if not self._is_layout_withheld:
-            self._log_plan(describe_layout(self.example.program))
+            self.log(*describe_layout(self.example.program))
 
     def keep_mesh(self) -> None:
         """Makes the current mesh final."""
@@ -179,9 +166,9 @@ class TaskPlanner:
         if not self.is_final:
             self.task.model_loss.renew_trace()
             if not self._saved_record:  # A resumed run already logged this when it was started.
-                self._log_plan(describe_one_message(self.state))
+                self.log(*describe_one_message(self.state))
             self._search(self.example.compile, arrays)
-            self._log_plan(describe_search(self.example))
+            self.log(*describe_search(self.example))
         return self.example
 
     def _may_change_mesh(self) -> bool:
@@ -190,7 +177,7 @@ class TaskPlanner:
         if is_shared and any(all_gather(self.is_mesh_seen, "planning the mesh")):
             self.keep_mesh()
             if is_in_doubt(self.plan.mesh):
-                self._log(_SEEN_MESH)
+                self.log.announce(_SEEN_MESH)
         return self._is_mesh_revisable
 
     @collecting_rarely()
@@ -206,14 +193,13 @@ class TaskPlanner:
                 lay_out_task, inferred, arrays, self.plan.mesh
             )
         move_to = functools.partial(lay_out_task, task, arrays)
-        before = self.example.program
+        before = self.example.layout
         search(arrays, OtherLayouts(move_to if self._may_change_mesh() else None, variants))
-        if self.example.layout is not before.layout:
+        if self.example.layout is not before:
             if not self.task.options.annotations_fit:
                 self.task_without_mesh = inferred
             if not self._is_layout_withheld:
-                logged = describe_layout(before)
-                self._log_plan(x for x in describe_layout(self.example.program) if x not in logged)
+                self.log(*describe_layout(self.example.program))
             self.on_new_mesh(self.mesh)
         self.keep_mesh()
 
@@ -272,7 +258,7 @@ class TaskPlanner:
         budget = example.compile().budget
         planner = StepPlanner(
             layout,
-            self._log,
+            self.log.announce,
             budget=budget,
             checked=checked,
             fallback_reason=example.fallback_reason,
@@ -280,7 +266,7 @@ class TaskPlanner:
         compiled = planner.compile()
         if budget is not None and compiled.step.policy != layout.policy:
             lines = "; ".join(compiled.describe())
-            self._log(f"{layout.later_batch} has a plan of its own: {lines}")
+            self.log.announce(f"{layout.later_batch} has a plan of its own: {lines}")
         return planner
 
     def count_repeats(self, batch_size: int) -> int:

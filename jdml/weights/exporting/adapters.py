@@ -14,10 +14,11 @@ from jdml._typing import PyTree
 from jdml.models.adapters.layers import KernelDims, merged_kernel
 from jdml.models.adapters.lora import merge_in_dtype, placed
 from jdml.sharding.paths import holds_modules
-from jdml.step.capture.model_structure import ModelStructure, split_model
+from jdml.step.capture.model_structure import ModelStructure
 from jdml.weights.exporting.options import ExportOptions
 from jdml.weights.loading.matching import TensorMatch
 from jdml.weights.loading.source import WeightSource
+from jdml.weights.model_structure import split_model
 from jdml.weights.names import NamedLeaf, name_leaves
 from jdml.weights.translation import selects
 

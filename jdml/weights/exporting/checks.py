@@ -20,12 +20,12 @@ from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import NumericalWarning
 from jdml.sharding.multihost.arrays import compute_checksum, format_array_type, is_global
 from jdml.sharding.paths import as_pytree, leaves_with_paths
-from jdml.step.capture.model_structure import is_array
 from jdml.train.running.recovery import find_non_finite_paths, has_invalid_values
 from jdml.train.saving.worker_states import has_worker_dim
 from jdml.train.state import TrainState
 from jdml.weight_files import safetensors
 from jdml.weight_files.folder import Place
+from jdml.weights.model_structure import is_array
 
 
 def check_model(model: Any) -> None:

@@ -23,7 +23,7 @@ from jdml.runtime.storage import as_epath
 from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import WeightsWarning
 from jdml.runtime.wording import counted
-from jdml.step.capture.model_structure import ModelStructure, find_unflipped_kernels
+from jdml.step.capture.model_structure import ModelStructure
 from jdml.train.privacy import guarantee
 from jdml.weight_files.folder import CONFIG, LIBRARY_STEMS, parse_weights_name
 from jdml.weight_files.staging import Contents, split_into_files, write_folders
@@ -52,6 +52,7 @@ from jdml.weights.exporting.source_format import SourceFormatExport
 from jdml.weights.loading.files import STAGE_LAYERS, SliceableSource
 from jdml.weights.loading.matching import TensorMatch
 from jdml.weights.loading.opening import open_source
+from jdml.weights.model_structure import find_unflipped_kernels
 from jdml.weights.names import NamedLeaf, name_leaves
 
 _MAX_FILE_BYTES = 50 * 10**9  # the default of transformers

@@ -12,11 +12,11 @@ from rich.console import Console
 from jdml.runtime.attendance import require_all_processes
 from jdml.runtime.console import print_message
 from jdml.runtime.hosts import initialize
-from jdml.step.capture.model_structure import split_model
 from jdml.weights.exporting.checks import check_model, find_optimizer_fields
 from jdml.weights.exporting.options import ExportOptions, as_destination
 from jdml.weights.grouping import Split, Stack
 from jdml.weights.loading.opening import SourceLocation
+from jdml.weights.model_structure import split_model
 from jdml.weights.translation import NameSelector, Rename, TensorTranslation, Transpose
 
 

@@ -21,7 +21,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jdml._internals.modules import tracers_as_data
 from jdml.sharding.paths import as_pytree
-from jdml.step.capture.model_structure import ModelStructure, create_model
+from jdml.step.capture.model_structure import ModelStructure
 from jdml.step.capture.own_layout import find_named_shardings
 from jdml.train.saving.reading import retry_if_removed
 from jdml.weights.initial import is_model_factory, split_checked_model, to_abstract
@@ -30,6 +30,7 @@ from jdml.weights.loading.loader import LoadOptions, WeightLoader
 from jdml.weights.loading.primitive import load_p
 from jdml.weights.loading.snapshots import snapshot_translation
 from jdml.weights.loading.step_counters import find_step_counters, with_step_counters
+from jdml.weights.model_structure import create_model
 
 ComputeOperands = Callable[[Sequence[int]], list[jax.Array]]
 """Returns the values of the equation's operands at these positions."""

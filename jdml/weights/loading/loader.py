@@ -18,7 +18,7 @@ from jdml.runtime.messages import agree, all_gather, raising_in_all
 from jdml.runtime.printable import printable_errors
 from jdml.runtime.watchdog import set_status
 from jdml.sharding.user_mesh.explicit import restore_axis_types, with_auto_axes
-from jdml.step.capture.model_structure import ModelStructure, find_unflipped_kernels
+from jdml.step.capture.model_structure import ModelStructure
 from jdml.train.privacy.guarantee import inherit_guarantee
 from jdml.train.saving.digest import digest_inputs
 from jdml.weight_files.tensor_layout import Stored
@@ -29,6 +29,7 @@ from jdml.weights.loading.opening import SourceLocation, open_source
 from jdml.weights.loading.runs import StepChoice
 from jdml.weights.loading.source import AssemblyRequest, TensorRequest, WeightSource
 from jdml.weights.loading.step_counters import name_step_counters
+from jdml.weights.model_structure import find_unflipped_kernels
 from jdml.weights.names import NamedLeaf, name_leaves
 from jdml.weights.translation import TensorTranslation
 

@@ -9,9 +9,9 @@ import pytest
 from jdml.recipes.methods import MethodOptions, build_optimizer
 from jdml.recipes.methods.table import CODECS, METHODS
 from jdml.sharding import make_mesh
-from jdml.step.capture.model_structure import split_model
 from jdml.train import dynamic_loss_scale, make_step
 from jdml.train.task.optimizer import find_optimizer_call
+from jdml.weights.model_structure import split_model
 
 TOPOLOGIES = ("two_phase", "ring", "tree", "all_gather")
 PARAMS = {

@@ -53,6 +53,17 @@ def test_written_parameters_and_wider_state_last(chain, frozen):
 
 
 @pytest.mark.slow
+def test_a_write_that_only_transposes_a_parameter_lasts():
+    def create():
+        return nnx.Linear(X.shape[1], X.shape[1], rngs=nnx.Rngs(0))
+
+    def loss_fn(model, x):
+        model.kernel[...] = model.kernel[...].T
+        return (model(x) ** 2).mean()
+
+    assert_same(trained(trainer_of(create, loss_fn, SGD)), plain_loop(create(), loss_fn))
+
+
 def test_spectral_normalization():
     def create():
         return nnx.SpectralNorm(linear(), rngs=nnx.Rngs(1))

@@ -1,18 +1,14 @@
-"""Prints each message of a custom step once, although the step may be planned many times."""
+"""Prints each message of a step once, although the step may be planned many times."""
 
 import contextlib
-from collections.abc import Iterator
-
-from rich.console import Console
-
-from jdml.runtime.console import print_message
+from collections.abc import Callable, Iterator
 
 
 class StepLog:
     """A function that prints the lines that it has not printed before."""
 
-    def __init__(self, console: Console | None) -> None:
-        self._console = console
+    def __init__(self, print_line: Callable[[str], None]) -> None:
+        self._print_line = print_line
         self._logged: set[str] = set()
         self._is_muted = False
 
@@ -35,7 +31,7 @@ class StepLog:
         for line in lines:
             if line not in self._logged:
                 self._logged.add(line)
-                print_message(self._console, line)
+                self._print_line(line)
 
     def repeat(self, line: str) -> None:
         """Prints a line, even if it has been printed before."""
