@@ -11,7 +11,7 @@ takes the place of the Trainer's stored loss scale.
 The call's shared operands, such as random keys, pass as the model state of the Trainer's signature,
 and the loss's auxiliary results return in its place.
 
-With ``workers=``, each position on the axis ``data`` (``WORKERS``) runs the step by itself. With
+With ``workers=``, each worker runs the step by itself, on the axis ``data`` (``WORKERS``). With
 ``loss_per_part=True``, each micro-batch is a *part* that has a separate loss (``LossInParts``).
 """
 

@@ -1,5 +1,4 @@
-"""What the Trainer and ``jdml.jit`` supply to ``verify``: a way to run a step, and its reference.
-"""
+"""What the Trainer and ``jdml.jit`` supply to ``verify``: a step to run, and its reference."""
 
 import abc
 import dataclasses

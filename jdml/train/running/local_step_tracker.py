@@ -27,8 +27,7 @@ from jdml.train.step.round_forecast import RoundForecast, make_forecast
 class LocalStepTracker:
     """A forecast of which upcoming calls are local. All processes must make the same calls.
 
-    A *call* is one launch of the compiled step, which runs ``steps_per_call`` training steps. The
-    forecast is computed from *counters*, the few leaves of the state that decide when workers
+    The forecast is computed from *counters*, the few leaves of the state that decide when workers
     exchange. :meth:`get_independent_groups` consults it, and :meth:`count_call` records what
     :meth:`realign` needs after an error.
 

@@ -33,8 +33,8 @@ def apply_writes(
 ) -> tuple[PyTree, dict[str, Any]]:
     """Returns the parameters with the stored changes added, and the metrics without them.
 
-    The changes have a leading dim with one entry per worker (data-parallel replica). ``per_worker``
-    is True for the parameters that have this dim too. All others get the mean of the changes.
+    The changes have a worker dim. ``per_worker`` is True for the parameters that have this dim too.
+    All others get the mean of the changes.
     """
     if _WRITES_KEY not in metrics:
         return params, metrics

@@ -1,8 +1,8 @@
 """The ``Task``: the user's single-device program, as pure functions and shapes.
 
 A task defines *what* a training step computes, while a ``StepPlan`` defines *how* it is
-distributed. ``make_task`` creates the task, and the planner fills in the fields that depend on the
-mesh.
+distributed. ``make_task`` creates the task, and ``lay_out_task`` fills in the fields that depend on
+the mesh.
 """
 
 import dataclasses

@@ -130,7 +130,6 @@ class FitRequest:
     def _align_with_rounds(self, groups: dict[str, Any], planner: TaskPlanner) -> dict[str, Any]:
         """Delays default evaluations and checkpoints until the workers finish their round.
 
-        A *round* is the steps between two exchanges of an algorithm such as local SGD.
         An interval that the user has set is kept, with a message if it falls inside a round.
         """
         # A delayed checkpoint means more repeated steps after a crash, which cost a private run
