@@ -39,8 +39,8 @@ Reading order:
    makes a missing one. ``fast_path`` recognizes repeated calls. ``creation`` creates the state,
    ``restoring`` reads it from a checkpoint, and ``processes`` supports several processes.
 8. ``api``, ``step`` and ``stages`` are the public interface. ``options`` and ``checks`` validate
-   its arguments, and ``messages`` describes the plan for ``step_log`` to print. ``donation``
-   advises which arguments to donate. ``jit_step`` is the variant for the user's own specs.
+   its arguments, and ``messages`` describes the plan. ``donation`` advises which arguments to
+   donate. ``jit_step`` is the variant for the user's own specs.
 9. ``debugging`` and ``nans`` support JAX's debugging tools, and ``verify`` compares a step with
    one device.
 """

@@ -26,6 +26,6 @@ Reading order:
    kinds of gradient, and ``build.workers`` runs an Optax chain on each worker.
 4. ``search`` has ``compile_step``, which finds the fastest program that fits, and stores its plan.
 5. ``call`` has ``StepPlanner``, which takes a layout through that search to a running program. It
-   also guards donated arguments, and finds the origin of a NaN.
+   also prints each message of a step once, guards donated arguments, and finds the origin of a NaN.
 6. ``verify`` compares a step with one device, and ``explain`` describes it in a ``report``.
 """
