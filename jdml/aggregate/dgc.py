@@ -11,7 +11,7 @@ import optax
 from jdml._checks import check_int, check_number
 from jdml._typing import PyTree
 from jdml.aggregate.description import MethodDescription, described
-from jdml.aggregate.transformation import f32_zeros, in_dtypes, in_f32, transformation
+from jdml.aggregate.transformation import f32_zeros, in_f32, transformation
 from jdml.communicate import Wire, error_feedback, exchange_mean
 from jdml.communicate.branch import choose, first_branch
 from jdml.communicate.codecs import Codec, top_k
@@ -171,7 +171,7 @@ def dgc(
                 still_unsent,
             )
         steps: jax.Array = optax.safe_increment(state.steps)
-        return in_dtypes(mean, updates), DgcState(
+        return optax.tree.cast_like(mean, updates), DgcState(
             steps, DgcResidual(velocity, still_unsent), metrics
         )
 

@@ -10,8 +10,8 @@ import optax
 from jdml._checks import check_int, check_number
 from jdml._typing import PyTree
 from jdml.aggregate.description import MethodDescription, Resume, described
-from jdml.aggregate.parameter_server_slices import by_path, check_elementwise, slices_of
-from jdml.aggregate.transformation import f32_zeros, if_due, in_dtypes, transformation
+from jdml.aggregate.parameter_server_slices import check_elementwise, slices_of
+from jdml.aggregate.transformation import f32_zeros, if_due, transformation
 from jdml.communicate import Wire, note_new_params
 from jdml.communicate.branch import choose, first_branch
 from jdml.communicate.codecs.base import Reducer
@@ -19,6 +19,7 @@ from jdml.communicate.codecs.names import format_codec
 from jdml.communicate.collectives.all_reduce import Axis, check_exchange
 from jdml.communicate.collectives.payloads import key_of
 from jdml.communicate.compression import Compression, keeps_errors
+from jdml.sharding.paths import leaves_by_path
 from jdml.sharding.user_mesh.methods import accepts_user_axis
 
 _PUSH, _PULL = "parameter_server.push", "parameter_server.pull"
@@ -169,7 +170,7 @@ def parameter_server(
         if slices.num_workers > 1:
             check_elementwise(optimizer, owned)
         zeros = f32_zeros(params)
-        pull_residual = slices.cut(by_path(f32_zeros(owned))) if keeps_errors(pull) else {}
+        pull_residual = slices.cut(leaves_by_path(f32_zeros(owned))) if keeps_errors(pull) else {}
         return ParameterServerState(
             steps=jnp.zeros((), jnp.int32),
             inner=optimizer.init(owned),
@@ -195,13 +196,13 @@ def parameter_server(
         def run_push() -> tuple[PyTree, tuple[Any, ...]]:
             """A push; returns the pending change, and ``(inner state, accrued, residual)``."""
             mean, errors = slices.mean_to_owners(accrued, residual.push, push, _with_key(wire, 0))
-            mean = in_dtypes(mean, updates)
+            mean = optax.tree.cast_like(mean, updates)
             if clip_norm is not None:
                 mean = slices.clipped(mean, clip_norm)
             # The server's parameters w are not stored. They are the last pulled parameters plus the
             # changes that were not sent yet: pending updates and compression errors.
             owned = slices.own(last_pulled, wire)
-            for change in (by_path(state.pending), residual.pull):
+            for change in (leaves_by_path(state.pending), residual.pull):
                 owned = slices.moved(owned, change)
             pending, inner_state = optimizer.update(mean, state.inner, owned, wire=wire, **extra)
             if pull_every > 1:
@@ -215,7 +216,8 @@ def parameter_server(
             if local_tx is not None:
                 change = jax.tree.map(jnp.subtract, new, params)
             anchor = () if local_tx is None else new
-            return in_dtypes(change, updates), new, anchor, f32_zeros(state.pending), errors
+            change = optax.tree.cast_like(change, updates)
+            return change, new, anchor, f32_zeros(state.pending), errors
 
         def push_and_pull() -> tuple[Any, Any]:
             pending, push_result = run_push()
@@ -230,7 +232,7 @@ def parameter_server(
             local_updates, local_state = local_tx.update(
                 updates, state.local, params, wire=wire, **extra
             )
-            local_updates = in_dtypes(local_updates, updates)
+            local_updates = optax.tree.cast_like(local_updates, updates)
         local_params = params if local_tx is None else optax.apply_updates(params, local_updates)
         # A push and a pull are conditional branches, so a step that skips one needs a result of the
         # same structure. local_result has the first three items for a skipped pull.

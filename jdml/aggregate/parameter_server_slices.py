@@ -28,7 +28,7 @@ from jdml._typing import PyTree
 from jdml.communicate import Wire, all_gather, exchange_mean, on_shards, reduce_scatter_mean
 from jdml.communicate.collectives.all_reduce import Axis
 from jdml.communicate.compression import Compression, keeps_errors
-from jdml.sharding.paths import drop_paths, leaves_with_paths
+from jdml.sharding.paths import drop_paths, leaves_by_path, leaves_with_paths
 from jdml.tracing.primitives import CONTROL_FLOW, OpKind, get_op_kind, get_primitive_name
 from jdml.tracing.walk import get_shape, walk_equations
 
@@ -63,7 +63,7 @@ class ServerSlices:
             me = jax.lax.axis_index(self.axis)
             return ({path: self._slice(path, x, me) for path, x in leaves.items()},)
 
-        flat = by_path(tree)
+        flat = leaves_by_path(tree)
         cut = self.cut(flat)
         return _like(tree, flat | on_shards(take, wire, (cut,))[0]) if cut else tree
 
@@ -78,7 +78,7 @@ class ServerSlices:
           codec: ``None``, a codec or ``error_feedback(codec)``.
           wire: The argument ``wire`` of ``update``, with a separate random key for this exchange.
         """
-        flat, errors = by_path(tree), by_path(residual)
+        flat, errors = leaves_by_path(tree), leaves_by_path(residual)
         means, new_errors = self._exchange(
             reduce_scatter_mean, self.num_workers, flat, errors, codec, wire
         )
@@ -101,20 +101,21 @@ class ServerSlices:
           codec: As in :meth:`mean_to_owners`.
           wire: As in :meth:`mean_to_owners`.
         """
-        flat = by_path(owned)
+        flat = leaves_by_path(owned)
         full, new_errors = self._exchange(all_gather, 1, flat, residual, codec, wire)
         return _like(owned, flat | full), new_errors
 
     def moved(self, owned: PyTree, changes: Flat) -> PyTree:
         """Adds f32 updates to the slices with the same paths, and keeps the slices' dtypes."""
-        flat = by_path(owned)
+        flat = leaves_by_path(owned)
         moved = {path: (flat[path] + u).astype(flat[path].dtype) for path, u in changes.items()}
         return _like(owned, flat | moved)
 
     def clipped(self, owned: PyTree, largest: float) -> PyTree:
         """Applies ``optax.clip_by_global_norm(largest)``, with the norm of the full leaves."""
         squares = {
-            path: jnp.sum(jnp.square(x.astype(jnp.float32))) for path, x in by_path(owned).items()
+            path: jnp.sum(jnp.square(x.astype(jnp.float32)))
+            for path, x in leaves_by_path(owned).items()
         }
         parts = self.cut(squares)
         total = sum(drop_paths(squares, parts).values(), start=jnp.zeros(()))
@@ -200,11 +201,6 @@ def slices_of(tree: PyTree, axis: Axis) -> ServerSlices:
         if fitting and num_workers > 1 and jnp.size(leaf):
             dims[path] = fitting[0]
     return ServerSlices(axis, num_workers, dims)
-
-
-def by_path(tree: PyTree) -> Flat:
-    """The leaves by path; ``on_shards`` looks up their specs by path."""
-    return dict(leaves_with_paths(tree))
 
 
 def _like(tree: PyTree, flat: Flat) -> PyTree:

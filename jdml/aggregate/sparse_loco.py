@@ -23,10 +23,11 @@ from jdml.aggregate.streaming_diloco import carried
 from jdml.aggregate.transformation import f32_zeros, transformation, updates_to
 from jdml.communicate import Wire
 from jdml.communicate.branch import branch, choose, first_branch
+from jdml.communicate.codecs.base import finite
 from jdml.communicate.codecs.sparse_tiles import Shape, SparseTiles, tile_shape
 from jdml.communicate.collectives.checks import check_call, check_names
 from jdml.communicate.collectives.derivatives import refuse_derivative
-from jdml.communicate.collectives.payloads import Axis, finite
+from jdml.communicate.collectives.payloads import Axis
 from jdml.communicate.frequency import check_every
 from jdml.communicate.transport import gather_rows
 from jdml.communicate.wire import map_over_other_axes, mark_varying, note_new_params, varying_axes

@@ -157,7 +157,7 @@ def streaming_diloco(
 
             # Values that only some steps need are computed inside the branches of these steps.
             def exchange() -> tuple[PyTree, ...]:
-                sent = leaving if delay else _distance(old_anchor, y)
+                sent = leaving if delay else optax.tree.sub(old_anchor, y)
                 mean, residual = exchange_mean(sent, state.residual[p], axis, codec, topology, wire)
                 step, outer_state = optimizer.update(mean, state.outer[p], old_anchor, **extra)
                 new = anchor = optax.apply_updates(old_anchor, step)
@@ -177,7 +177,7 @@ def streaming_diloco(
             moves, new, anchor, outer_state, residual = result
             if delay:  # a round ends before the fragment's next one begins
                 begins = steps % every == begin % every
-                leaving = branch(begins, lambda: _distance(anchor, new), lambda: leaving)
+                leaving = branch(begins, lambda: optax.tree.sub(anchor, new), lambda: leaving)
             return moves, new, anchor, outer_state, leaving, residual
 
         results = [step_of(p) for p in range(num_fragments)]
@@ -209,10 +209,6 @@ def streaming_diloco(
     )
     method = transformation("streaming_diloco", axis, init, update, needs_params=True)
     return described(method, description)
-
-
-def _distance(anchor: PyTree, params: PyTree) -> PyTree:
-    return jax.tree.map(jnp.subtract, anchor, params)
 
 
 def _name(p: int) -> str:

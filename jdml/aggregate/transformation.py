@@ -91,11 +91,6 @@ def f32_zeros(params: PyTree) -> PyTree:
     return jax.tree.map(lambda p: jnp.zeros_like(p, dtype=jnp.float32), params)
 
 
-def in_dtypes(tree: PyTree, like: PyTree) -> PyTree:
-    """Casts every leaf to the dtype of the corresponding leaf of ``like``."""
-    return jax.tree.map(lambda x, y: x.astype(y.dtype), tree, like)
-
-
 def in_f32(tree: PyTree) -> PyTree:
     """Casts every leaf to f32."""
     return jax.tree.map(lambda x: x.astype(jnp.float32), tree)

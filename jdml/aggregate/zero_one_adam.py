@@ -16,7 +16,7 @@ from jdml.aggregate.one_bit_adam import (
     rescaled_variance,
     say_untrained,
 )
-from jdml.aggregate.transformation import f32_zeros, in_dtypes, in_f32, transformation
+from jdml.aggregate.transformation import f32_zeros, in_f32, transformation
 from jdml.communicate import Wire, note_new_params
 from jdml.communicate.branch import choose, first_branch
 from jdml.communicate.collectives.all_reduce import Axis, check_exchange
@@ -250,7 +250,7 @@ def zero_one_adam(
                 return change, moved(change), reset
             anchor = jax.tree.map(jnp.add, start, change)
             reset |= {"progress": f32_zeros(progress), "anchor": anchor}
-            return jax.tree.map(jnp.subtract, anchor, model), in_dtypes(anchor, params), reset
+            return optax.tree.sub(anchor, model), optax.tree.cast_like(anchor, params), reset
 
         def local_step() -> tuple[PyTree, PyTree, dict[str, Any]]:
             change = decayed(model, step_rate, preconditioned(move, nu, correction, eps))

@@ -33,7 +33,7 @@ from jdml.communicate.compression import (
     suits_one_message,
 )
 from jdml.communicate.wire import Wire, claim_equal, mark_varying, on_shards
-from jdml.sharding.paths import leaves_with_paths, path_str
+from jdml.sharding.paths import leaves_with_paths, path_str, replace_leaves
 from jdml.tracing.scopes import LAYER_EXCHANGE_SCOPE
 
 ALONE_IN_A_ROUND = 1 << 24
@@ -200,7 +200,7 @@ def exchange_used(
         probe = probes.get(path_str(path))
         return mean if probe is None else mean + probe.astype(mean.dtype)
 
-    state = jax.tree.map_with_path(lambda path, old: residuals.get(path_str(path), old), state)
+    state = replace_leaves(state, residuals)
     return jax.tree.map_with_path(mean_of, tree), state
 
 

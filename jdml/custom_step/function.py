@@ -51,9 +51,9 @@ from jdml.custom_step.reading.copy import WeightCopy, list_new_results, separate
 from jdml.custom_step.signature import ProgramSignature
 from jdml.custom_step.workers.draws import with_independent_draws
 from jdml.custom_step.workers.method_wires import connect_methods
-from jdml.sharding.annotations import list_spec_axes
 from jdml.sharding.batches.results import without_uneven_shards
 from jdml.sharding.mesh import SEQ, WORKERS
+from jdml.sharding.rules import list_spec_axes
 from jdml.sharding.trees.divisibility import count_shards
 from jdml.step.build.gradients.config import get_step_axes
 from jdml.step.build.gradients.loss_gradient import LossGradient

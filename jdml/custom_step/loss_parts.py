@@ -50,6 +50,7 @@ from jdml.custom_step.workers.draws import fold_in_worker, list_draws
 from jdml.runtime.messages import describe_error
 from jdml.tracing.dataflow import Labels, propagate_labels
 from jdml.tracing.origins import find_dependent_results
+from jdml.tracing.signature import is_key_like
 from jdml.tracing.walk import get_shape, is_float, rewrite_jaxpr
 
 _FROM_SHAPE = "Take sizes from the shape of the batch, and pass all examples as arguments"
@@ -193,7 +194,7 @@ class PartLoss:
 
         labels = [frozenset({position}) for position in range(len(loss.in_avals))]
         propagate_labels(loss, labels, visit)
-        keys = (position for position in self.site.shared if _is_key(loss.in_avals[position]))
+        keys = (position for position in self.site.shared if is_key_like(loss.in_avals[position]))
         return {position for position in keys if position in sources}
 
 
@@ -357,11 +358,6 @@ def _find_per_example_draws(whole: Jaxpr, part: Jaxpr) -> set[EquationPath]:
         return set(draws)
     pairs = zip(draws, whole_shapes, strict=True)
     return {path for path, shape in pairs if get_shape(path[-1].outvars[0]) != shape}
-
-
-def _is_key(aval: Any) -> bool:
-    is_legacy = aval.dtype == jnp.uint32 and aval.shape == (2,)
-    return is_legacy or jnp.issubdtype(aval.dtype, jax.dtypes.prng_key)
 
 
 def _fold_in(key: jax.Array, index: jax.Array) -> jax.Array:

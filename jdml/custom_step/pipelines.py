@@ -22,7 +22,7 @@ from jdml.custom_step.analysis.roles import StepAnalysis
 from jdml.custom_step.gradient_call import FlatFunction, TracedLoss
 from jdml.custom_step.options import CALLER
 from jdml.custom_step.tasks import SiteTask
-from jdml.sharding.annotations import list_spec_axes
+from jdml.sharding.rules import list_spec_axes
 from jdml.sharding.user_mesh.replay import Replay
 from jdml.sharding.user_mesh.roles import UserMesh
 from jdml.step.layout.losses import PlannedLoss

@@ -5,7 +5,7 @@ may be replicated.
 """
 
 import collections
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import jax
@@ -19,6 +19,7 @@ from jdml.sharding.multihost.arrays import axes_across_processes, is_global
 from jdml.sharding.multihost.batches import BatchPlacer
 from jdml.sharding.multihost.examples import warn_of_plain_evaluation
 from jdml.sharding.multihost.weights import sync_across_hosts
+from jdml.tracing.call import replace_at_indices
 from jdml.tracing.primitives import OpKind, get_named_axes, get_primitive_name
 
 
@@ -81,7 +82,7 @@ class ProcessArguments:
         # The warning concerns local examples, which a fully global batch does not have.
         if self.has_local_batches and not all(is_global(leaves[i]) for i in self._batch_dims):
             warn_of_plain_evaluation(self._caller, self._mesh, self._weight_specs)
-        return _replace(leaves, self._data, joined.values())
+        return replace_at_indices(leaves, self._data, joined.values())
 
     def record_results(self, results: Sequence[Any]) -> None:
         """Lets other steps pair the per-example results of the latest call with their batches."""
@@ -92,7 +93,7 @@ class ProcessArguments:
         """Returns the leaves with the state of the first process."""
         state = self._select(leaves, self.state)
         state = sync_across_hosts(self._caller, state, self._mesh, self._may_be_data)
-        return _replace(leaves, self.state, state.values())
+        return replace_at_indices(leaves, self.state, state.values())
 
     def _select(self, leaves: Sequence[Any], indices: list[int]) -> dict[str, Any]:
         # JAX would sort the keys of a plain dict.
@@ -124,13 +125,6 @@ def _find_model_state(analysis: StepAnalysis) -> set[int]:
         if has_param_dims or infos[index].argument in arguments:
             state.add(index)
     return state
-
-
-def _replace(leaves: Sequence[Any], indices: list[int], values: Collection[Any]) -> list[Any]:
-    result = list(leaves)
-    for index, value in zip(indices, values, strict=True):
-        result[index] = value
-    return result
 
 
 class WorkerScalars:

@@ -23,13 +23,13 @@ from jdml.custom_step.graph_mode import GraphMode
 from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import ResultWarning
 from jdml.sharding.paths import holds_modules, leaves_with_paths
+from jdml.sharding.specs import is_node
 from jdml.step.capture.arguments import parameter_positions
 from jdml.step.capture.leaves import (
     NodeTracker,
     StaticLeaf,
     hide_nodes,
     is_equinox_module,
-    is_node,
     is_static,
     list_nodes,
     restore_leaves,

@@ -18,7 +18,7 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import NamedSharding
 
-from jdml.sharding.rules import entry_to_axes
+from jdml.sharding.rules import list_spec_axes
 
 Params = Any
 State = Any
@@ -268,7 +268,7 @@ def mesh_axes(rows: Any) -> tuple[str, ...]:
     for leaf in jax.tree.leaves(rows):
         sharding = None if isinstance(leaf, jax.core.Tracer) else getattr(leaf, "sharding", None)
         if isinstance(sharding, NamedSharding):
-            axes = [axis for entry in sharding.spec for axis in entry_to_axes(entry)]
+            axes = list_spec_axes(sharding.spec)
             ordered_axes |= {axis: None for axis in axes if sharding.mesh.shape[axis] > 1}
     return tuple(ordered_axes)
 

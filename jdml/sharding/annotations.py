@@ -12,9 +12,9 @@ from jax.sharding import PartitionSpec as P
 from jdml._internals.axes import get_logical_axis_rules
 from jdml._typing import PyTree
 from jdml.sharding.constrain import remove_spec_axes
-from jdml.sharding.rules import Rules
+from jdml.sharding.rules import Rules, list_spec_axes
 from jdml.sharding.specs import AnnotatedLeaf, align_names, check_not_string, named_leaves
-from jdml.sharding.trees.divisibility import entry_to_axes, fit_spec, get_leaf_shape
+from jdml.sharding.trees.divisibility import fit_spec, get_leaf_shape
 
 
 class AnnotationReader:
@@ -97,11 +97,6 @@ class AnnotationReader:
                 if (spec := self.read_spec(leaf, leaf.path)) is not None:
                     specs[index] = spec
         return specs
-
-
-def list_spec_axes(spec: P) -> list[str]:
-    """Returns the axes that a spec names, in the order of its dims."""
-    return [axis for entry in spec for axis in entry_to_axes(entry)]
 
 
 def _resolve_logical_names(names: Sequence[Any], axis_rules: Sequence[Any]) -> P:

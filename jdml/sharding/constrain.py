@@ -210,6 +210,14 @@ def manual_axes() -> frozenset[str]:
     return frozenset(jax.sharding.get_abstract_mesh().manual_axes)
 
 
+def constrain_to_spec(x: jax.Array, spec: P | None, mesh: Mesh) -> jax.Array:
+    """Applies a sharding constraint, also where some axes are manual, unless ``spec`` is None."""
+    if spec is None:
+        return x
+    sharding = spec if manual_axes() else NamedSharding(mesh, spec)
+    return jax.lax.with_sharding_constraint(x, sharding)
+
+
 def automatic_axes() -> tuple[str, ...]:
     """Returns the axes of size > 1 that a surrounding ``shard_map`` leaves automatic, if any."""
     if not manual_axes():

@@ -28,6 +28,11 @@ def leaves_with_paths(tree: PyTree, is_leaf: Any = None) -> list[tuple[str, Any]
     return [(path_str(p), x) for p, x in jax.tree_util.tree_leaves_with_path(tree, is_leaf=is_leaf)]
 
 
+def leaves_by_path(tree: PyTree) -> dict[str, Any]:
+    """Returns ``{path: leaf}``, in the order of ``jax.tree.leaves``."""
+    return dict(leaves_with_paths(tree))
+
+
 def as_pytree(tree: PyTree) -> PyTree:
     """Returns ``nnx.state(tree)`` if the tree contains NNX objects, or else the tree unchanged."""
     if not holds_modules(tree):
@@ -92,6 +97,11 @@ def leaves_with_specs(tree: PyTree, specs: PyTree) -> list[tuple[str, Any, Any]]
 def drop_paths(leaves: Mapping[str, Any], paths: Container[str]) -> dict[str, Any]:
     """Returns the leaves except those with these paths."""
     return {path: leaf for path, leaf in leaves.items() if path not in paths}
+
+
+def replace_leaves(tree: PyTree, named: Mapping[str, Any]) -> PyTree:
+    """Returns the tree with new leaves at the given paths."""
+    return jax.tree.map_with_path(lambda path, x: named.get(path_str(path), x), tree)
 
 
 def _is_spec(x: Any) -> bool:

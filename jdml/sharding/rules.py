@@ -308,6 +308,11 @@ def entry_to_axes(entry: Any) -> tuple[str, ...]:
     return (entry,) if isinstance(entry, str) else tuple(entry)
 
 
+def list_spec_axes(spec: P) -> list[str]:
+    """Returns the axes that a spec names, in the order of its dims."""
+    return [axis for entry in spec for axis in entry_to_axes(entry)]
+
+
 def axes_to_entry(axes: Iterable[str]) -> Axis:
     """Converts mesh axes to a spec entry: None, one axis name, or a tuple of several."""
     axes = tuple(axes)

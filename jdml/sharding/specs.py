@@ -290,6 +290,11 @@ def named_leaves(tree: PyTree) -> list[AnnotatedLeaf]:
     return leaves
 
 
+def is_node(x: Any) -> bool:
+    """Checks for an NNX object, which unlike a plain pytree is mutable and can share variables."""
+    return isinstance(x, nnx.Pytree | nnx.Variable)
+
+
 def _apply_rules(
     tree: PyTree,
     mesh: AnyMesh,

@@ -34,6 +34,7 @@ from jdml.compiler.task import LossTask
 from jdml.runtime.versions import describe_devices, describe_variables, describe_versions
 from jdml.runtime.wording import counted, format_bytes
 from jdml.sharding import collectives
+from jdml.sharding.batches.samples import num_elements
 from jdml.sharding.mesh import WORKERS, get_batch_axes
 from jdml.sharding.platforms import first_device, platform
 from jdml.sharding.programs.unreadable import UnreadableProgram, describe_if_readable
@@ -195,8 +196,8 @@ def _describe_loss(loss: ExplainedLoss) -> list[str]:
     num_shards = count_shards(get_batch_axes(mesh), mesh)
     num_shards = min(num_shards, loss.task.count_examples())
     lines = [
-        f"{loss.name} trains {_count_elements(loss.trained):,} of its "
-        f"{_count_elements(loss.task.params):,} weights, on {loss.batch_sizes} examples in "
+        f"{loss.name} trains {num_elements(loss.trained):,} of its "
+        f"{num_elements(loss.task.params):,} weights, on {loss.batch_sizes} examples in "
         f"{counted(num_shards, 'shard')}"
     ]
     if loss.exact_paths:
@@ -207,10 +208,6 @@ def _describe_loss(loss: ExplainedLoss) -> list[str]:
     lines += describe_positions(loss.plan)
     lines += describe_attention(loss.plan)
     return lines
-
-
-def _count_elements(weights: PyTree) -> int:
-    return sum(weight.size for weight in jax.tree.leaves(weights))
 
 
 def _describe_losers(

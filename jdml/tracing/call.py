@@ -7,7 +7,7 @@ constant results static, so a pass can rewrite the jaxpr and still return the or
     result = traced.rebuild(jaxpr_as_fun(traced.jaxpr)(*traced.inputs))
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -80,3 +80,13 @@ def replace_leaves(
     """Returns ``leaves``, with each flagged leaf replaced by the next item of ``new``."""
     remaining = iter(new)
     return [next(remaining) if flag else x for x, flag in zip(leaves, is_replaced, strict=True)]
+
+
+def replace_at_indices(
+    leaves: Sequence[Any], indices: list[int], values: Iterable[Any]
+) -> list[Any]:
+    """Returns a copy of ``leaves`` with ``values`` at ``indices``."""
+    new = list(leaves)
+    for i, value in zip(indices, values, strict=True):
+        new[i] = value
+    return new

@@ -154,6 +154,11 @@ def is_prng_key(x: Any) -> bool:
     return hasattr(x, "dtype") and jnp.issubdtype(x.dtype, jax.dtypes.prng_key)
 
 
+def is_key_like(x: Any) -> bool:
+    """Checks whether an array holds typed PRNG keys, or has the type of one legacy key."""
+    return is_prng_key(x) or (x.dtype == jnp.uint32 and x.shape == (2,))
+
+
 def digest_constant(constant: Any) -> Hashable:
     """Returns a key that is equal only for equal constants; unreadable ones compare by identity."""
     if isinstance(constant, jax.core.Tracer):

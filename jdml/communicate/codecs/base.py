@@ -175,6 +175,11 @@ def sum_rows(rows: jax.Array) -> jax.Array:
     return total
 
 
+def finite(error: jax.Array) -> jax.Array:
+    """Replaces NaN and infinity in ``error`` by 0, because a residual would keep them forever."""
+    return jnp.where(jnp.isfinite(error), error, 0)
+
+
 class Reducer(abc.ABC):
     """Base class of reducers. Subclasses are frozen dataclasses (hashable, comparable)."""
 

@@ -22,7 +22,7 @@ from jdml._checks import check_int, check_number
 from jdml._typing import PyTree
 from jdml.communicate.branch import choose, first_branch
 from jdml.communicate.buckets import joined_mean
-from jdml.communicate.codecs.base import Reducer
+from jdml.communicate.codecs.base import Reducer, finite
 from jdml.communicate.codecs.orthogonalise import orthonormal_rows, product, unit_rows
 from jdml.sharding.paths import leaves_with_paths
 
@@ -264,9 +264,9 @@ class PowerSgd(Reducer):
         rounded = [means[i].astype(leaf.dtype) for i, leaf in enumerate(leaves)]
         # The residual also includes the error of rounding to the leaf's dtype.
         for i, matrix, right in zip(indices, matrices, rights, strict=True):
-            residuals[i] = _finite(matrix - _to_float32(rounded[i]))
+            residuals[i] = finite(matrix - _to_float32(rounded[i]))
             if self.warm_start:
-                factors[i] = _finite(right)
+                factors[i] = finite(right)
         new_factors = treedef.unflatten(factors) if self.warm_start else ()
         return treedef.unflatten(rounded), treedef.unflatten(residuals), new_factors
 
@@ -370,10 +370,6 @@ def _exact_mean(tree: PyTree, axis: Axis) -> PyTree:
     leaves, treedef = _flatten(tree)
     means = treedef.unflatten(joined_mean([_to_float32(x) for x in leaves], axis))
     return jax.tree.map(lambda mean, x: mean.astype(x.dtype), means, tree)
-
-
-def _finite(x: jax.Array) -> jax.Array:
-    return jnp.where(jnp.isfinite(x), x, 0)
 
 
 def _is_name(x: Any) -> bool:

@@ -16,14 +16,13 @@ import jax.numpy as jnp
 
 from jdml._typing import PyTree
 from jdml.communicate.buckets import widen
-from jdml.communicate.codecs.base import Codec, Payload
+from jdml.communicate.codecs.base import Codec, Payload, finite
 from jdml.communicate.collectives.derivatives import Derivative, ResultType
 from jdml.communicate.collectives.payloads import (
     Axis,
     Uncompressed,
     carried,
     decoded,
-    finite,
     gather,
     key_of,
     mask_rows,

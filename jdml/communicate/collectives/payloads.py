@@ -173,11 +173,6 @@ def sum_decoded(codec: Codec, payload: Payload, length: int, divisor: int = 1) -
     return total if divisor == 1 else total / divisor
 
 
-def finite(error: jax.Array) -> jax.Array:
-    """Replaces NaN and infinity in ``error`` by 0, because a residual would keep them forever."""
-    return jnp.where(jnp.isfinite(error), error, 0)
-
-
 def key_of(key: jax.Array | None, *numbers: int | jax.Array) -> jax.Array | None:
     """Derives a random key from ``key`` for a tuple of numbers; returns None for None."""
     for number in numbers:

@@ -16,12 +16,11 @@ import jax
 import jax.numpy as jnp
 
 from jdml.communicate.codecs import Codec
-from jdml.communicate.codecs.base import Payload
+from jdml.communicate.codecs.base import Payload, finite
 from jdml.communicate.collectives.gather_scatter import scatter_sum
 from jdml.communicate.collectives.payloads import (
     Axis,
     decoded,
-    finite,
     gather,
     in_chunks,
     in_one,

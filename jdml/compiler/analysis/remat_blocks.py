@@ -45,7 +45,7 @@ from jdml.tracing.primitives import (
     has_effects,
     is_checkpoint,
 )
-from jdml.tracing.walk import get_bodies, get_name_stack, get_scan_counts, get_shape, walk_equations
+from jdml.tracing.walk import get_bodies, get_name_stack, get_scan_counts, get_shape, walk_bodies
 
 CHUNK_LOOP_SCOPE = "jdml_pieces"
 """The named scope of the loops in which ``loss_passes.chunking`` computes large arrays."""
@@ -251,8 +251,7 @@ class _BlockSearch:
         if kind is OpKind.SCAN:
             stacked = filter_variables(equation.invars[sum(get_scan_counts(equation)) :])
             return is_large or any(map(self._is_weight, stacked))
-        inner = (x for body in get_bodies(equation) for x in walk_equations(body.jaxpr))
-        return (is_large and matmuls > 1) or any(map(_may_contain_layers, inner))
+        return (is_large and matmuls > 1) or any(map(_may_contain_layers, walk_bodies(equation)))
 
     def _is_excluded(self, equation: JaxprEqn) -> bool:
         """Checks whether an equation must stay outside of all blocks.
@@ -285,9 +284,8 @@ def _count_runs(path: Iterable[EnclosingEquation]) -> int:
 
 def _must_run_once(equation: JaxprEqn) -> bool:
     """Checks whether recomputing would repeat a side effect or a stateful XLA random draw."""
-    inner = (x for body in get_bodies(equation) for x in walk_equations(body.jaxpr))
     return has_effects(equation) or any(
-        get_primitive_name(x) == "rng_uniform" for x in (equation, *inner)
+        get_primitive_name(x) == "rng_uniform" for x in (equation, *walk_bodies(equation))
     )
 
 

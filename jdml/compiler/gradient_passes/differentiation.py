@@ -1,8 +1,8 @@
 """Differentiates the loss on one micro-batch, and averages the results of several.
 
-This is the innermost part of every kind of gradient (``jdml.step.build.gradients``). A loss may attach a
-*count* to its metrics (``with_count``): the number of examples or tokens that it averaged over.
-Micro-batches are then weighted by their counts.
+This is the innermost part of every kind of gradient (``jdml.step.build.gradients``). A loss may
+attach a *count* to its metrics (``with_count``): the number of examples or tokens that it averaged
+over. Micro-batches are then weighted by their counts.
 """
 
 import dataclasses

@@ -6,11 +6,10 @@ These layers return the new values of their scales as the scales' gradients. Lik
 
 from typing import Any
 
-import jax
 from flax.linen.fp8_ops import OVERWRITE_WITH_GRADIENT
 
 from jdml._typing import PyTree
-from jdml.sharding.paths import leaves_with_paths, path_str
+from jdml.sharding.paths import leaves_with_paths, replace_leaves
 
 
 def get_fp8_scales(model_state: PyTree) -> dict[str, Any]:
@@ -23,4 +22,4 @@ def with_fp8_scales(model_state: PyTree, scales: dict[str, Any]) -> PyTree:
     """Returns the model state with the leaves at the paths in ``scales`` replaced."""
     if not scales:
         return model_state
-    return jax.tree.map_with_path(lambda path, x: scales.get(path_str(path), x), model_state)
+    return replace_leaves(model_state, scales)

@@ -17,6 +17,7 @@ from jax.extend.core import Jaxpr, Var
 from jdml._typing import PyTree
 from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import PerformanceWarning
+from jdml.sharding.specs import is_node
 from jdml.tracing.call import trace_call
 from jdml.tracing.interpret import evaluate
 
@@ -37,8 +38,8 @@ def with_rewritten_jaxpr[Function: Callable[..., Any]](
 
     @functools.wraps(function)
     def rewritten(*args: Any, **kwargs: Any) -> Any:
-        leaves, structure = jax.tree.flatten((args, kwargs), is_leaf=_is_nnx_node)
-        nodes = {position: x for position, x in enumerate(leaves) if _is_nnx_node(x)}
+        leaves, structure = jax.tree.flatten((args, kwargs), is_leaf=is_node)
+        nodes = {position: x for position, x in enumerate(leaves) if is_node(x)}
         graphdef, state = nnx.split(nodes, graph=True)
         arrays = {position: x for position, x in enumerate(leaves) if _is_array(x)}
 
@@ -52,7 +53,7 @@ def with_rewritten_jaxpr[Function: Callable[..., Any]](
         call = trace_call(pure, arrays, state, trace_all_leaves=True)
         # The jaxpr's inputs are the leaves of `arrays`, then those of `state`. Both are keyed by
         # position in `leaves`, where the first argument comes first.
-        num_weight_leaves = len(jax.tree.leaves(args[:1], is_leaf=_is_nnx_node))
+        num_weight_leaves = len(jax.tree.leaves(args[:1], is_leaf=is_node))
         is_weight = [
             position < num_weight_leaves
             for by_position in (arrays, state)
@@ -85,11 +86,6 @@ def try_rewrite(rewrite: Callable[[Jaxpr], Jaxpr], jaxpr: Jaxpr, benefit: str) -
         message = f"jdml cannot {benefit}, so the step runs as written: {reason}"
         warn_once_per_job(message, PerformanceWarning)
         return jaxpr
-
-
-def _is_nnx_node(x: Any) -> bool:
-    """Checks for an NNX object, which unlike a plain pytree is mutable and can share variables."""
-    return isinstance(x, nnx.Pytree | nnx.Variable)
 
 
 def _is_array(x: Any) -> bool:

@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 import jax
 from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var
 
+from jdml.compiler.analysis.residuals import num_bytes
 from jdml.tracing.dataflow import (
     collect_inputs,
     filter_variables,
@@ -43,7 +44,7 @@ from jdml.tracing.signature import (
     equation_signature,
     get_shape_and_dtype,
 )
-from jdml.tracing.walk import get_aval, get_bodies, get_scan_counts, substitute_variables
+from jdml.tracing.walk import get_bodies, get_scan_counts, substitute_variables
 
 _VIEWS = {
     "broadcast_in_dim",
@@ -144,18 +145,13 @@ class WeightWork:
         if not sources or get_primitive_name(producer) in _VIEWS:
             return False
         num_rows = max(self._counts[position] for position in sources)
-        weight_bytes = (self._counts[i] * _count_bytes(self._jaxpr.invars[i]) for i in sources)
-        return num_rows * _count_bytes(variable) <= sum(weight_bytes)
+        weight_bytes = (self._counts[i] * num_bytes(self._jaxpr.invars[i]) for i in sources)
+        return num_rows * num_bytes(variable) <= sum(weight_bytes)
 
 
 def _identify(equation: JaxprEqn) -> Hashable:
     operands = (digest_constant(x.val) if isinstance(x, Literal) else x for x in equation.invars)
     return equation_signature(equation), *operands, *(x.aval for x in equation.outvars)
-
-
-def _count_bytes(variable: Var) -> int:
-    aval = get_aval(variable)
-    return aval.size * aval.dtype.itemsize
 
 
 def _is_movable(equation: JaxprEqn) -> bool:

@@ -191,11 +191,3 @@ def find_used_inputs(jaxpr: Jaxpr, indices: Iterable[int]) -> list[int]:
     """Returns the subset of input ``indices`` that the jaxpr reads."""
     read = set(collect_inputs(jaxpr.eqns, jaxpr.outvars))
     return [i for i in indices if jaxpr.invars[i] in read]
-
-
-def replace_at_indices(leaves: list[Any], indices: list[int], values: list[Any]) -> list[Any]:
-    """Returns a copy of ``leaves`` with ``values`` at ``indices``."""
-    new = list(leaves)
-    for i, value in zip(indices, values, strict=True):
-        new[i] = value
-    return new

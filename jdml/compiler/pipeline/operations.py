@@ -42,7 +42,6 @@ from jdml.compiler.pipeline.model_functions import (
     check_block,
     check_no_ppermute,
     find_used_inputs,
-    replace_at_indices,
     weight_micro_batch,
 )
 from jdml.compiler.pipeline.schedule import OpKind
@@ -65,6 +64,7 @@ from jdml.compiler.pipeline.timetable import (
 )
 from jdml.sharding.constrain import automatic_axes
 from jdml.sharding.programs.collectives import counted_branches
+from jdml.tracing.call import replace_at_indices
 
 Buffers = list[list[jax.Array]]
 """For each kind of layer, one array for each value that such a layer stores."""

@@ -14,8 +14,9 @@ import numpy as np
 
 from jdml._typing import PyTree
 from jdml.compiler.pipeline.blocks import LayerKindTable
-from jdml.compiler.pipeline.model_functions import StageInputs, replace_at_indices
+from jdml.compiler.pipeline.model_functions import StageInputs
 from jdml.sharding.programs.collectives import counted_loop
+from jdml.tracing.call import replace_at_indices
 
 
 class LayerIndex(NamedTuple):

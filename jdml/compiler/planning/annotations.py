@@ -14,8 +14,8 @@ from jax.sharding import PartitionSpec as P
 from jdml._checks import quoted
 from jdml._typing import PyTree
 from jdml.compiler.options import PlanOptions
-from jdml.sharding.annotations import AnnotationReader, list_spec_axes
-from jdml.sharding.rules import Rules
+from jdml.sharding.annotations import AnnotationReader
+from jdml.sharding.rules import Rules, list_spec_axes
 from jdml.sharding.user_mesh.roles import UserMesh, rename_spec
 
 INFERRED_SPECS = "inferred specs"

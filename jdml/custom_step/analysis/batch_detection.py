@@ -11,19 +11,11 @@ their answer to all arrays.
 
 from collections.abc import Collection, Mapping, Sequence
 
-import jax
-import jax.numpy as jnp
-
 from jdml.compiler.analysis.graph import DataflowGraph, DimId, GraphArray
 from jdml.custom_step.analysis.batch_rule import BatchRule, Candidate
 from jdml.custom_step.analysis.contractions import Contraction, ContractionFinder
 from jdml.custom_step.analysis.dim_sources import DimSources
-
-
-def is_key_like(array: GraphArray) -> bool:
-    """Checks whether an array holds typed PRNG keys, or has the type of one legacy key."""
-    is_legacy = array.dtype == jnp.uint32 and array.shape == (2,)
-    return is_legacy or jnp.issubdtype(array.dtype, jax.dtypes.prng_key)
+from jdml.tracing.signature import is_key_like
 
 
 class BatchDetection:

@@ -12,11 +12,12 @@ from collections.abc import Collection
 from jax.extend.core import JaxprEqn, Literal
 
 from jdml.compiler.analysis.graph import DataflowGraph, DimId, GraphArray, GraphNode
-from jdml.custom_step.analysis.batch_detection import BatchDetection, is_key_like
+from jdml.custom_step.analysis.batch_detection import BatchDetection
 from jdml.custom_step.analysis.contractions import Contraction
 from jdml.custom_step.analysis.dim_sources import DimsKey, get_dims_key
 from jdml.custom_step.gradient_call import TracedLoss, locate_gradient_call
 from jdml.tracing.primitives import OpKind
+from jdml.tracing.signature import is_key_like
 from jdml.tracing.walk import get_shape
 
 

@@ -58,9 +58,9 @@ def resolve_sample_dims(caller: str, batch: PyTree, sample_dims: PyTree = 0) -> 
     ]
 
 
-def num_elements(batch: PyTree) -> int:
+def num_elements(tree: PyTree) -> int:
     """Returns the total number of elements in all leaves."""
-    return sum(x.size for x in jax.tree.leaves(batch))
+    return sum(x.size for x in jax.tree.leaves(tree))
 
 
 def list_batch_sizes(batch: PyTree, sample_dims: PyTree) -> list[int]:

@@ -32,7 +32,7 @@ from jdml.sharding.multihost.arrays import (
 )
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.platforms import platform
-from jdml.sharding.trees.divisibility import entry_to_axes
+from jdml.sharding.rules import list_spec_axes
 from jdml.sharding.user_mesh.explicit import convert_axis_types, with_auto_axes
 
 _log = logging.getLogger("jdml.sharding")
@@ -127,7 +127,7 @@ def check_same_on_hosts(caller: str, tree: PyTree, mesh: Mesh) -> None:
 def _replica_axes(x: jax.Array) -> tuple[str, ...]:
     """Returns the mesh axes along which the devices hold copies of the same shard."""
     sharding: Any = x.sharding
-    used = {axis for entry in sharding.spec for axis in entry_to_axes(entry)}
+    used = set(list_spec_axes(sharding.spec))
     return tuple(axis for axis in sharding.mesh.axis_names if axis not in used)
 
 

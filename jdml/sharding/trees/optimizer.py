@@ -24,7 +24,7 @@ from jax.sharding import PartitionSpec as P
 from jdml._typing import PyTree
 from jdml.sharding.mesh import Sizes, as_any_mesh
 from jdml.sharding.paths import as_pytree, leaves_with_paths, leaves_with_specs
-from jdml.sharding.rules import OnIndivisible, axes_to_entry
+from jdml.sharding.rules import OnIndivisible, axes_to_entry, list_spec_axes
 from jdml.sharding.trees.divisibility import (
     AnyMesh,
     Note,
@@ -174,7 +174,7 @@ def _is_slice(shape: tuple[int, ...], param_shape: tuple[int, ...], spec: P, mes
     if len(shape) != len(param_shape) or 0 in shape:
         return False
     ratios = [n / size for n, size in zip(param_shape, shape, strict=True) if size != n]
-    used = {axis for entry in spec for axis in entry_to_axes(entry)}
+    used = set(list_spec_axes(spec))
     free = [mesh.shape[axis] for axis in mesh.axis_names if axis not in used]
     device_counts = {
         math.prod(some) for k in range(len(free)) for some in combinations(free, k + 1)

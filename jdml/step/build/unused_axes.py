@@ -16,7 +16,7 @@ from jdml._typing import PyTree
 from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import PerformanceWarning
 from jdml.sharding.mesh import SEQ
-from jdml.sharding.trees.divisibility import entry_to_axes
+from jdml.sharding.rules import list_spec_axes
 from jdml.sharding.user_mesh.explicit import get_array_spec
 from jdml.sharding.user_mesh.roles import UserMesh
 from jdml.tracing.primitives import get_named_axes
@@ -50,7 +50,8 @@ def warn_of_unused_axes(
     mesh = user.planner_mesh
     used = set(batch_axes)
     for leaf in jax.tree.leaves(shardings):
-        used |= _get_spec_axes(leaf if isinstance(leaf, PartitionSpec) else get_array_spec(leaf))
+        spec = leaf if isinstance(leaf, PartitionSpec) else get_array_spec(leaf)
+        used.update(list_spec_axes(spec))
     candidates = [axis for axis, size in mesh.shape.items() if size > 1 and axis not in used]
     if not candidates:
         return
@@ -81,7 +82,7 @@ def _find_unreferenced_axes(axes: Iterable[str], equations: Iterable[JaxprEqn]) 
         constraints = (getattr(sharding, "spec", None) for sharding in shardings)
         for spec in (*constraints, *params.get("in_specs", ()), *params.get("out_specs", ())):
             if isinstance(spec, PartitionSpec):
-                named |= _get_spec_axes(spec)
+                named.update(list_spec_axes(spec))
         named |= {*get_named_axes(equation), params.get("positions_axis")}
     return [axis for axis in axes if axis not in named]
 
@@ -97,7 +98,3 @@ def _advise_manual_step(mesh: Mesh, axis: str, batch_option: str) -> str:
         f"{hint} the batch over it ({batch_option}), or parameters (specs, rules), or build the "
         f"mesh without it: make_mesh({others or {'data': size}})."
     )
-
-
-def _get_spec_axes(spec: PartitionSpec) -> set[str]:
-    return {axis for entry in spec for axis in entry_to_axes(entry)}

@@ -14,15 +14,10 @@ from flax import nnx
 from jdml._internals.graphs import update_objects
 from jdml._typing import PyTree
 from jdml.sharding.paths import as_pytree, holds_modules
+from jdml.sharding.specs import is_node
 from jdml.sharding.trees.divisibility import get_leaf_shape
 from jdml.step.call import donation
-from jdml.step.capture.leaves import (
-    StaticLeaf,
-    is_node,
-    restore_leaves,
-    split_off_nodes,
-    wrap_static,
-)
+from jdml.step.capture.leaves import StaticLeaf, restore_leaves, split_off_nodes, wrap_static
 from jdml.step.capture.parameters import read_parameters
 from jdml.step.capture.refs import find_refs, to_ref_values
 

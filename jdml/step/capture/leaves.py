@@ -18,6 +18,7 @@ from jdml._internals.graphs import GraphMerger, GraphSplitter
 from jdml._typing import PyTree
 from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import NoEffectWarning
+from jdml.sharding.specs import is_node
 
 
 @jax.tree_util.register_static
@@ -85,11 +86,6 @@ class _SplitNode:
 
     graphdef: Any = dataclasses.field(metadata={"static": True})
     value: nnx.State
-
-
-def is_node(x: Any) -> bool:
-    """Checks for an NNX object or variable."""
-    return isinstance(x, nnx.Pytree | nnx.Variable)
 
 
 def list_nodes(tree: PyTree) -> list[Any]:

@@ -17,7 +17,7 @@ from jdml._typing import PyTree
 from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import ResultWarning
 from jdml.sharding.paths import leaves_with_paths
-from jdml.step.capture.leaves import is_node
+from jdml.sharding.specs import is_node
 
 VariablePlaces = dict[int, list[int]]
 """Argument index → indices into :func:`list_variables` of that argument."""

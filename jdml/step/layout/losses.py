@@ -20,10 +20,10 @@ from jdml.compiler.planning.sharding_plan import choose_sharding
 from jdml.compiler.step_plan import Decision, StepPlan
 from jdml.compiler.task import LossTask
 from jdml.runtime.plan_store import PlanStore
-from jdml.sharding.annotations import list_spec_axes
 from jdml.sharding.batches.samples import split_batch_shapes
 from jdml.sharding.mesh import get_batch_axes
 from jdml.sharding.paths import leaves_with_paths
+from jdml.sharding.rules import list_spec_axes
 from jdml.sharding.trees.divisibility import count_shards
 
 

@@ -40,6 +40,7 @@ from jdml.runtime.watchdog import set_status
 from jdml.runtime.wording import format_bytes
 from jdml.sharding.mesh import Sizes
 from jdml.sharding.multihost.example_order import known_orders
+from jdml.sharding.paths import replace_leaves
 from jdml.train.privacy import resuming as private_runs
 from jdml.train.saving import (
     arguments,
@@ -603,7 +604,7 @@ class Checkpointer:
             lambda: damage.read_first_intact(self.folder, read, chosen, self.damaged)
         )
         number = metadata["step"]
-        state = leaves.replace_leaves(shapes, leaves.by_path(state)) if static else state
+        state = replace_leaves(shapes, leaves.by_path(state)) if static else state
         self.restored_with[number], self.restored_record = residual, metadata
         finite.report_non_finite(self.folder, metadata)
         if only is None:

@@ -18,6 +18,7 @@ from jdml._typing import PyTree
 from jdml.runtime import bounded_json, fingerprint
 from jdml.runtime.messages import all_gather
 from jdml.sharding.multihost.arrays import is_global
+from jdml.sharding.paths import replace_leaves
 from jdml.train.saving import arguments, leaves
 from jdml.train.saving.digest import digest_checkpoint
 from jdml.train.saving.host_shards import copy_to_host
@@ -95,7 +96,7 @@ def with_exact_scalars(state: PyTree, record: Json) -> PyTree:
         # A changed optimizer may have moved another leaf to this path.
         if path in scalars and np.array_equal(leaf, np.float32(scalars[path])):
             exact[path] = np.float64(scalars[path])
-    return leaves.replace_leaves(state, exact)
+    return replace_leaves(state, exact)
 
 
 def get_own_data(record: Json) -> Any:

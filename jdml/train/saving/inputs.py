@@ -32,9 +32,8 @@ from jdml._typing import PyTree
 from jdml.aggregate.description import PlacedMethod, result_trees
 from jdml.migrations.checkpoints import infer_per_worker_paths
 from jdml.sharding.multihost.sketches import Sketch, sketch_arrays
-from jdml.sharding.paths import leaves_with_paths
+from jdml.sharding.paths import leaves_with_paths, replace_leaves
 from jdml.train.saving.digest import digest_inputs
-from jdml.train.saving.leaves import replace_leaves
 from jdml.train.saving.record import Json
 from jdml.train.saving.target import CreateLeaves
 

@@ -57,11 +57,6 @@ def remove_leaves(tree: PyTree, paths: Collection[str]) -> PyTree:
     return jax.tree.map_with_path(lambda path, x: None if path_str(path) in paths else x, tree)
 
 
-def replace_leaves(tree: PyTree, named: Mapping[str, Any]) -> PyTree:
-    """Returns the tree with new leaves at the given paths."""
-    return jax.tree.map_with_path(lambda path, x: named.get(path_str(path), x), tree)
-
-
 def get_leaf_infos(named: Mapping[str, Any]) -> dict[str, Any]:
     """Returns ``{path: {"shape": [...], "dtype": "float32"}}``, as checkpoints store it."""
     return {p: {"shape": list(x.shape), "dtype": str(x.dtype)} for p, x in named.items()}

@@ -26,6 +26,7 @@ from jdml.runtime.messages import all_gather
 from jdml.runtime.numbering import this_host
 from jdml.runtime.out_of_memory import failed_allocation
 from jdml.runtime.storage import MISSING, StorageError
+from jdml.sharding.paths import replace_leaves
 from jdml.train.saving import conversion, leaves, record, residuals
 from jdml.train.saving import folder as folders
 from jdml.train.saving.changes import ScriptChanges
@@ -185,7 +186,7 @@ def read_step(
         raise ValueError(f"the {name} {reason}") from None
     plan = changes.conversion
     arrays = plan.convert(read_saved_arrays(folder, step, metadata, plan.leaves_to_read()))
-    return leaves.replace_leaves(tree, changes.apply(arrays, create_leaves, log))
+    return replace_leaves(tree, changes.apply(arrays, create_leaves, log))
 
 
 def read_saved_arrays(

@@ -155,8 +155,12 @@ def _compute_checksums(arrays: list[jax.Array], mesh: Mesh) -> jax.Array:
 
 def spans_processes(mesh: Mesh, workers: WorkerAxis) -> bool:
     """Checks whether the workers differ in the set of processes that hold their devices."""
-    dims = [mesh.axis_names.index(axis) for axis in entry_to_axes(workers)]
-    grid = np.moveaxis(mesh.devices, dims, range(len(dims))).reshape(
-        count_shards(workers, mesh), -1
-    )
+    grid = group_devices(mesh, workers)
     return len({frozenset(device.process_index for device in row) for row in grid}) > 1
+
+
+def group_devices(mesh: Mesh, workers: WorkerAxis) -> np.ndarray:
+    """Returns the devices of the mesh with one row per worker."""
+    dims = [mesh.axis_names.index(axis) for axis in entry_to_axes(workers)]
+    grid = np.moveaxis(mesh.devices, dims, range(len(dims)))
+    return grid.reshape(count_shards(workers, mesh), -1)

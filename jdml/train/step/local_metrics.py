@@ -22,9 +22,8 @@ from jdml.compiler.gradient_passes.differentiation import WorkerAxis
 from jdml.runtime import sent_bytes
 from jdml.sharding.batches.counts import split_count
 from jdml.sharding.programs.byte_counting import count_bytes_over
-from jdml.sharding.trees.divisibility import count_shards, entry_to_axes
 from jdml.sharding.user_mesh.explicit import call_on_auto_axes
-from jdml.train.step.consensus import spans_processes
+from jdml.train.step.consensus import group_devices, spans_processes
 from jdml.train.step.function import UpdateFunction
 
 Array = npt.NDArray[Any]
@@ -148,9 +147,7 @@ def _to_float(x: Array) -> Array:
 @functools.cache
 def _find_senders(mesh: Mesh, workers: WorkerAxis) -> Array:
     """Returns for each worker the rank of the process that has its first device."""
-    dims = [mesh.axis_names.index(axis) for axis in entry_to_axes(workers)]
-    grid = np.moveaxis(mesh.devices, dims, range(len(dims)))
-    return np.array([x.process_index for x in grid.reshape(count_shards(workers, mesh), -1)[:, 0]])
+    return np.array([device.process_index for device in group_devices(mesh, workers)[:, 0]])
 
 
 @functools.cache

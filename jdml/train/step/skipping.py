@@ -4,10 +4,9 @@ A step is skipped by ``skip_not_finite``, or by a loss scale, which keeps the pa
 optimizer's state itself.
 """
 
-import functools
-
 import jax
 import jax.numpy as jnp
+import optax
 
 from jdml._typing import PyTree
 from jdml.step.build.gradients.interface import Gradients
@@ -24,7 +23,7 @@ def skip_on_own_worker(result: Gradients, old_model_state: PyTree) -> Gradients:
     """
     is_finite = jax.vmap(all_finite)((result.loss, result.gradients))
     zeros = jax.tree.map(jnp.zeros_like, result.gradients)
-    gradients, model_state = jax.vmap(_select)(
+    gradients, model_state = jax.vmap(optax.tree.where)(
         is_finite, (result.gradients, result.model_state), (zeros, old_model_state)
     )
     metrics = result.metrics | {SKIPPED: 1.0 - is_finite.astype(jnp.float32)}
@@ -34,13 +33,13 @@ def skip_on_own_worker(result: Gradients, old_model_state: PyTree) -> Gradients:
 def follow_loss_scale(old: TrainState, new: TrainState) -> tuple[TrainState, jax.Array]:
     """Keeps the old model state if the loss scale has skipped the step; also returns whether."""
     has_skipped = new.opt_state.skipped_steps != old.opt_state.skipped_steps
-    model_state = _select(has_skipped, old.model_state, new.model_state)
+    model_state = optax.tree.where(has_skipped, old.model_state, new.model_state)
     return new._replace(model_state=model_state), has_skipped
 
 
 def select_state(is_taken: jax.Array, new: TrainState, old: TrainState) -> TrainState:
     """Returns the new parameters, optimizer state and model state, or the old ones."""
-    params, opt_state, model_state = _select(
+    params, opt_state, model_state = optax.tree.where(
         is_taken,
         (new.params, new.opt_state, new.model_state),
         (old.params, old.opt_state, old.model_state),
@@ -55,7 +54,3 @@ def keep_finite_writes(written: PyTree, params: PyTree) -> PyTree:
         return old if new is old else jnp.where(jnp.isfinite(new), new, old)
 
     return jax.tree.map(select, written, params)
-
-
-def _select(condition: jax.Array, if_true: PyTree, if_false: PyTree) -> PyTree:
-    return jax.tree.map(functools.partial(jnp.where, condition), if_true, if_false)

@@ -22,6 +22,7 @@ from jdml.compiler.gradient_passes.frozen import FrozenSplit, split_frozen, unwr
 from jdml.sharding import optimizer_specs
 from jdml.sharding.constrain import remove_spec_axes
 from jdml.sharding.paths import leaves_with_paths, leaves_with_specs
+from jdml.sharding.rules import list_spec_axes
 from jdml.sharding.trees.divisibility import count_shards, entry_to_axes, fit_spec, log_notes
 from jdml.sharding.trees.large_state import choose_large_state_specs
 from jdml.sharding.trees.state_specs import extend_specs_to_copies
@@ -256,7 +257,7 @@ def _get_model_state_specs(
     usable = set(config.mesh.axis_names) - set(entry_to_axes(config.workers))
 
     def spec(x: Any, param_spec: PartitionSpec) -> PartitionSpec:
-        named = {axis for entry in get_array_spec(x) for axis in entry_to_axes(entry)}
+        named = set(list_spec_axes(get_array_spec(x)))
         given = remove_spec_axes(get_array_spec(x), frozenset(named - usable))
         given = fit_spec("model_state", x.shape, given, config.mesh, "replicate")
         return given if any(given) else param_spec

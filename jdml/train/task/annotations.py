@@ -26,10 +26,10 @@ from jdml.compiler.planning.annotations import (
 )
 from jdml.compiler.planning.fsdp_exchange import has_user_codec
 from jdml.compiler.step_plan import Decision, StepPlan
-from jdml.sharding.annotations import list_spec_axes
 from jdml.sharding.mesh import WORKERS
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.presets import LOGICAL_NAMES
+from jdml.sharding.rules import list_spec_axes
 from jdml.sharding.trees.divisibility import count_shards
 from jdml.sharding.user_mesh.roles import UserMesh
 from jdml.train.task.task import Task

@@ -25,7 +25,7 @@ from jdml.compiler.gradient_passes.fp8_scales import get_fp8_scales
 from jdml.sharding.batches.counts import split_count
 from jdml.sharding.batches.samples import resolve_sample_dims
 from jdml.sharding.mesh import WORKERS
-from jdml.sharding.paths import as_pytree, holds_modules, leaves_with_paths, path_str
+from jdml.sharding.paths import as_pytree, holds_modules, leaves_with_paths, replace_leaves
 from jdml.step.capture.model_structure import ModelStructure
 from jdml.step.verify.exchange_errors import GradientKey, MeanCall, skipping_means
 from jdml.step.verify.outcome import StepOutcome
@@ -86,7 +86,7 @@ class TrainerReference:
         moved = {
             path: weights[path] + x.astype(weights[path].dtype) for path, x in start.offsets.items()
         }
-        start = start._replace(weights=_replace_leaves(start.weights, moved))
+        start = start._replace(weights=replace_leaves(start.weights, moved))
         if self.num_workers is None:
             outcome = self._differentiate(
                 start, start.others.state, start.batch, start.others.keys[0]
@@ -124,7 +124,7 @@ class TrainerReference:
                 leaves_with_paths(as_pytree(model if returned_model is None else returned_model))
             )
             state_and_weights = (
-                dict(leaves_with_paths(_replace_leaves(x, arrays))) for x in (state, params)
+                dict(leaves_with_paths(replace_leaves(x, arrays))) for x in (state, params)
             )
             outcome = StepOutcome(loss, metrics, {}, *state_and_weights)
             return scale * jnp.float32(loss), jax.tree.map(jnp.asarray, outcome)
@@ -136,9 +136,7 @@ class TrainerReference:
 
         def array_objective(trained: PyTree, scales: PyTree) -> tuple[jax.Array, Any]:
             return objective(
-                self.structure.merge(
-                    _replace_leaves(params, trained), _replace_leaves(state, scales)
-                )
+                self.structure.merge(replace_leaves(params, trained), replace_leaves(state, scales))
             )
 
         # The "gradient" of an fp8 scale is its new value.
@@ -187,7 +185,7 @@ class TrainerReference:
     def _optimizer_view(self, arrays: dict[str, jax.Array]) -> PyTree:
         """Arranges arrays, given by path, in the pytree that the user's chain expects."""
         assert self.optimizer is not None
-        return self.optimizer.optimizer_view(_replace_leaves(self.trained, arrays))
+        return self.optimizer.optimizer_view(replace_leaves(self.trained, arrays))
 
 
 def _restore(opt_state: PyTree, others: OtherInputs) -> PyTree:
@@ -256,7 +254,3 @@ def _select_leaves(tree: PyTree, like: PyTree) -> dict[str, jax.Array]:
     """Returns the leaves of ``tree`` whose paths also occur in ``like``, by path."""
     arrays = dict(leaves_with_paths(tree))
     return {path: arrays[path] for path, _ in leaves_with_paths(like)}
-
-
-def _replace_leaves(tree: PyTree, arrays: dict[str, Any]) -> PyTree:
-    return jax.tree.map_with_path(lambda path, x: arrays.get(path_str(path), x), tree)

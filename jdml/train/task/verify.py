@@ -26,7 +26,7 @@ from jdml.runtime.optimizing import is_falling_back
 from jdml.sharding import describe
 from jdml.sharding.mesh import WORKERS
 from jdml.sharding.multihost.arrays import is_key
-from jdml.sharding.paths import leaves_with_paths
+from jdml.sharding.paths import leaves_by_path
 from jdml.sharding.platforms import first_device
 from jdml.step.build.quiet import without_warnings
 from jdml.step.layout.offload import copy_with_sharding
@@ -258,19 +258,19 @@ class TrainerUnderTest(StepUnderTest):
         # `consensus` returns one model, also if each worker has its own.
         new_params, new_state = jax.block_until_ready(step.consensus(new))
         if is_compressed:
-            worker_gradients = _leaves_by_path(metrics.pop(WORKER_GRADIENTS))
+            worker_gradients = leaves_by_path(metrics.pop(WORKER_GRADIENTS))
             sent = {}
             for key, path in means.paths.items():
                 stacked = None if path in means.ignored else worker_gradients[path]
                 sent[key] = SentGradient(path, path, stacked, specs.get(path, P()))
             exchange.measure_means(means.calls, [sent], update_key)
 
-        gradients = _leaves_by_path(metrics.pop(MEAN_GRADIENTS))
-        state_arrays = _leaves_by_path(loss.unwrap_state(new_state)) if loss.stores_state else {}
+        gradients = leaves_by_path(metrics.pop(MEAN_GRADIENTS))
+        state_arrays = leaves_by_path(loss.unwrap_state(new_state)) if loss.stores_state else {}
         if num_workers > 1:  # Each worker has different random keys, so keys are not compared.
             state_arrays = {path: x for path, x in state_arrays.items() if not is_key(x)}
-        weights = _leaves_by_path(step.with_frozen(new_params)) if has_update else {}
-        metrics = _leaves_by_path(metrics)
+        weights = leaves_by_path(step.with_frozen(new_params)) if has_update else {}
+        metrics = leaves_by_path(metrics)
         average = loss.evaluation_weights(params, model_state) if loss.call.takes_average else None
         others = OtherInputs(
             loss.unwrap_state(model_state, keys[0]),
@@ -323,8 +323,8 @@ def _without_update(task: Task) -> Task:
 
 
 def _name_old_values(inputs: ReferenceInputs) -> StepOutcome:
-    state = _leaves_by_path(inputs.others.state)
-    return StepOutcome(None, {}, {}, state, _leaves_by_path(inputs.weights))
+    state = leaves_by_path(inputs.others.state)
+    return StepOutcome(None, {}, {}, state, leaves_by_path(inputs.weights))
 
 
 def _take_step(
@@ -346,7 +346,3 @@ def _take_step(
 
 
 _step_keys = jax.jit(make_step_keys, static_argnums=1)
-
-
-def _leaves_by_path(tree: PyTree) -> dict[str, jax.Array]:
-    return dict(leaves_with_paths(tree))

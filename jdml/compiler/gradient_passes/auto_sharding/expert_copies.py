@@ -32,7 +32,7 @@ from jax.sharding import Mesh
 
 from jdml.compiler.analysis.graph import DimId, GraphArray, MatmulOp
 from jdml.compiler.gradient_passes.auto_sharding.placement import ArrayPlacement, BatchAxisLayout
-from jdml.compiler.gradient_passes.partial_gradients.arrays import constrain_to_spec
+from jdml.sharding.constrain import constrain_to_spec
 from jdml.tracing.interpret import bind, trace_replacement
 
 

@@ -9,11 +9,11 @@ so the leading dim has size 1.
 import jax
 import jax.numpy as jnp
 from jax.extend.core import JaxprEqn
-from jax.sharding import Mesh, NamedSharding
+from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
 from jdml.compiler.gradient_passes.xla_workarounds.sharding_estimate import Axes
-from jdml.sharding.constrain import manual_axes
+from jdml.sharding.constrain import constrain_to_spec, manual_axes
 from jdml.sharding.operations.region import varying_axes
 from jdml.sharding.trees.divisibility import count_shards
 from jdml.tracing.primitives import get_primitive_name
@@ -25,11 +25,6 @@ _SUM_SCOPE = "jdml.sum"
 def are_axes_manual(axes: Axes) -> bool:
     """Checks whether an enclosing ``shard_map`` has made all of the axes manual."""
     return manual_axes().issuperset(axes)
-
-
-def constrain_to_spec(x: jax.Array, spec: P, mesh: Mesh) -> jax.Array:
-    """Applies a sharding constraint that works both inside and outside of a ``shard_map``."""
-    return jax.lax.with_sharding_constraint(x, spec if manual_axes() else NamedSharding(mesh, spec))
 
 
 def constrain_partials(

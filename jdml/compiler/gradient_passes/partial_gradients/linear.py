@@ -22,7 +22,7 @@ from jax.sharding import PartitionSpec as P
 
 from jdml.compiler.analysis.graph import DataflowGraph, GraphArray, GraphNode
 from jdml.compiler.gradient_passes.xla_workarounds.sharding_estimate import Axes
-from jdml.sharding.trees.divisibility import entry_to_axes
+from jdml.sharding.rules import list_spec_axes
 from jdml.tracing.interpret import is_plain_call
 from jdml.tracing.linearity import (
     BILINEAR_PRIMITIVES,
@@ -111,14 +111,10 @@ def _uses_any_axis(node: GraphNode, axes: Axes) -> bool:
     if get_primitive_name(node.equations[-1]) == "pvary":
         named.update(params["axes"])
     elif get_primitive_name(node.equations[-1]) == "sharding_constraint":
-        named.update(_collect_spec_axes(getattr(params["sharding"], "spec", P(axes))))
+        named.update(list_spec_axes(getattr(params["sharding"], "spec", P(axes))))
     # A node at the boundary of a shard_map has a spec.
-    named.update(_collect_spec_axes(node.params.get("spec", P())))
+    named.update(list_spec_axes(node.params.get("spec", P())))
     return not named.isdisjoint(axes)
-
-
-def _collect_spec_axes(spec: P) -> set[str]:
-    return {axis for entry in spec for axis in entry_to_axes(entry)}
 
 
 def filter_rewritable(nodes: Iterable[GraphNode], axes: Axes) -> list[GraphNode]:

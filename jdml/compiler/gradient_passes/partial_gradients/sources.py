@@ -30,7 +30,6 @@ from jdml.compiler.gradient_passes.grouped_matmuls.layout import (
 )
 from jdml.compiler.gradient_passes.partial_gradients.arrays import (
     constrain_partials,
-    constrain_to_spec,
     is_sum_of_partials,
     reduce_to_axes,
 )
@@ -57,6 +56,7 @@ from jdml.compiler.gradient_passes.xla_workarounds.sharding_estimate import (
     ShardingEstimate,
     without_axes,
 )
+from jdml.sharding.constrain import constrain_to_spec
 from jdml.sharding.platforms import platform
 from jdml.sharding.trees.divisibility import count_shards
 from jdml.tracing.dim_links import get_aligned_dims

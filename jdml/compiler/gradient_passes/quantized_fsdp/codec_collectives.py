@@ -9,10 +9,7 @@ import functools
 import jax
 from jax.sharding import Mesh
 
-from jdml.compiler.gradient_passes.partial_gradients.arrays import (
-    constrain_to_spec,
-    sum_in_two_stages,
-)
+from jdml.compiler.gradient_passes.partial_gradients.arrays import sum_in_two_stages
 from jdml.compiler.gradient_passes.quantized_fsdp.layouts import find_sharded_dim
 from jdml.compiler.gradient_passes.xla_workarounds.manual_ops import layout_to_spec, map_over_shards
 from jdml.compiler.gradient_passes.xla_workarounds.sharding_estimate import (
@@ -20,6 +17,7 @@ from jdml.compiler.gradient_passes.xla_workarounds.sharding_estimate import (
     AxesPerDim,
     without_axes,
 )
+from jdml.sharding.constrain import constrain_to_spec
 from jdml.sharding.rules import FsdpCodec
 
 

@@ -21,8 +21,8 @@ from jax.extend.core import JaxprEqn
 from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
-from jdml.compiler.gradient_passes.xla_workarounds.manual_ops import constrain
 from jdml.compiler.gradient_passes.xla_workarounds.sharding_estimate import Axes
+from jdml.sharding.constrain import constrain_to_spec
 from jdml.tracing.walk import get_aval, get_shape
 
 
@@ -43,14 +43,14 @@ def concatenate_edges(
 
     def shard_rows(x: jax.Array, axes: Axes | None) -> jax.Array:
         entries = (axes if i == dim else P.UNCONSTRAINED for i in range(x.ndim))
-        return constrain(x, P(*entries), mesh)
+        return constrain_to_spec(x, P(*entries), mesh)
 
     def spread(edge: jax.Array, start: int) -> jax.Array:
         """Returns an array that has the edge at its place, and repeats its ends elsewhere."""
         edge = shard_rows(edge, None)
         if edge.shape[dim] == 1:
             return jnp.broadcast_to(edge, shape)
-        rows = constrain(jax.lax.iota(np.int32, shape[dim]), P(axes), mesh)
+        rows = constrain_to_spec(jax.lax.iota(np.int32, shape[dim]), P(axes), mesh)
         return shard_rows(jnp.take(edge, rows - np.int32(start), axis=dim, mode="clip"), axes)
 
     def place(part: jax.Array, start: int) -> jax.Array:

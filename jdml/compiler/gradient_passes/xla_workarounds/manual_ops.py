@@ -15,7 +15,7 @@ import numpy as np
 from jax.experimental.layout import Layout as ArrayLayout
 from jax.experimental.layout import with_layout_constraint
 from jax.extend.core import JaxprEqn
-from jax.sharding import Mesh, NamedSharding
+from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
 from jdml.compiler.gradient_passes.xla_workarounds.contractions import (
@@ -25,7 +25,7 @@ from jdml.compiler.gradient_passes.xla_workarounds.contractions import (
 )
 from jdml.compiler.gradient_passes.xla_workarounds.halos import read_rows
 from jdml.compiler.gradient_passes.xla_workarounds.sharding_estimate import Axes, AxesPerDim
-from jdml.sharding.constrain import manual_axes
+from jdml.sharding.constrain import constrain_to_spec, manual_axes
 from jdml.sharding.operations.sequential_vmap import sequential_under_vmap
 from jdml.sharding.platforms import platform
 from jdml.sharding.trees.divisibility import count_shards
@@ -42,14 +42,6 @@ def make_open_spec(dims: Iterable[int], unsharded: Collection[int] = ()) -> P:
     return P(*(None if dim in unsharded else P.UNCONSTRAINED for dim in dims))
 
 
-def constrain(x: jax.Array, spec: P | None, mesh: Mesh) -> jax.Array:
-    """Applies a sharding constraint, also where some axes are manual, unless ``spec`` is None."""
-    if spec is None:
-        return x
-    sharding = spec if manual_axes() else NamedSharding(mesh, spec)
-    return jax.lax.with_sharding_constraint(x, sharding)
-
-
 def constrained(
     equation: JaxprEqn,
     operand_specs: Sequence[P | None],
@@ -59,7 +51,7 @@ def constrained(
 ) -> Callable[..., Any]:
     """Returns the operation, or its replacement, with a constraint wherever a spec is not None."""
     bind = functools.partial(equation.primitive.bind, **_clear_out_sharding(equation))
-    place = functools.partial(constrain, mesh=mesh)
+    place = functools.partial(constrain_to_spec, mesh=mesh)
 
     def call(*operands: jax.Array) -> Any:
         placed = map(place, operands, operand_specs)

@@ -40,17 +40,14 @@ from jax.extend.core import JaxprEqn
 from jax.sharding import Mesh
 
 from jdml.compiler.gradient_passes.xla_workarounds.indexing import between_barriers
-from jdml.compiler.gradient_passes.xla_workarounds.manual_ops import (
-    constrain,
-    constrained,
-    make_open_spec,
-)
+from jdml.compiler.gradient_passes.xla_workarounds.manual_ops import constrained, make_open_spec
 from jdml.compiler.gradient_passes.xla_workarounds.max_pooling import (
     find_overlapping_dims,
     is_windowed,
     max_pool_gradient_on_shards,
 )
 from jdml.compiler.gradient_passes.xla_workarounds.sharding_estimate import AxesPerDim
+from jdml.sharding.constrain import constrain_to_spec
 from jdml.sharding.trees.divisibility import count_shards
 from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
 from jdml.tracing.walk import get_shape
@@ -244,6 +241,6 @@ def _reshape_in_steps(equation: JaxprEqn, mesh: Mesh) -> Callable[..., jax.Array
         same_rank = shape + (1,) * (x.ndim - len(shape))
         x = jax.lax.reshape(x, same_rank, equation.params["dimensions"])
         # The constraint keeps XLA from merging the two steps.
-        return constrain(x, make_open_spec(range(x.ndim)), mesh).reshape(shape)
+        return constrain_to_spec(x, make_open_spec(range(x.ndim)), mesh).reshape(shape)
 
     return reshape

@@ -27,7 +27,6 @@ from jdml.compiler.loss_passes.ragged_dot.local_routing import route_locally
 from jdml.compiler.loss_passes.ragged_dot.primitive import find_groups
 from jdml.compiler.loss_passes.ragged_dot.support import (
     find_obstacle,
-    has_custom_rules,
     is_nonempty_ragged_dot,
     make_grouped_dot,
 )
@@ -38,6 +37,7 @@ from jdml.kernels.experts.backends import Backend, Form, choose_grouped_matmul
 from jdml.sharding.operations.region import varying_axes
 from jdml.sharding.platforms import first_device
 from jdml.tracing.interpret import trace_replacement
+from jdml.tracing.primitives import has_custom_rules
 from jdml.tracing.walk import (
     describe_location,
     get_aval,

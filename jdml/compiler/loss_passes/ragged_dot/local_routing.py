@@ -23,10 +23,10 @@ from jax.extend.core import Jaxpr, JaxprEqn
 from jdml.compiler.analysis.residuals import num_bytes
 from jdml.compiler.loss_passes.ragged_dot.editor import JaxprEditor, can_inline
 from jdml.compiler.loss_passes.ragged_dot.sort_cancellation import SortCancellation
-from jdml.compiler.loss_passes.ragged_dot.support import has_custom_rules, is_nonempty_ragged_dot
+from jdml.compiler.loss_passes.ragged_dot.support import is_nonempty_ragged_dot
 from jdml.kernels.experts.backends import Backend
 from jdml.tracing.dataflow import collect_outputs
-from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
+from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name, has_custom_rules
 from jdml.tracing.walk import (
     Atom,
     describe_location,
@@ -35,7 +35,7 @@ from jdml.tracing.walk import (
     get_size,
     replace_body,
     replace_equations,
-    walk_equations,
+    walk_bodies,
 )
 
 
@@ -80,8 +80,7 @@ def route_locally(jaxpr: Jaxpr, backend: Backend) -> tuple[Jaxpr, list[GlobalRou
 def _find_ragged_dot(equations: Sequence[JaxprEqn]) -> JaxprEqn | None:
     """Returns the first ``ragged_dot`` in these equations or their bodies."""
     for equation in equations:
-        nested = (x for body in get_bodies(equation) for x in walk_equations(body.jaxpr))
-        if found := next(filter(is_nonempty_ragged_dot, (equation, *nested)), None):
+        if found := next(filter(is_nonempty_ragged_dot, (equation, *walk_bodies(equation))), None):
             return found
     return None
 

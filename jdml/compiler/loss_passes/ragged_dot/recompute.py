@@ -21,9 +21,13 @@ from jdml._internals.equations import checkpoint_around, with_params
 from jdml.compiler.analysis.expert_regions import ExpertRegion, form_regions, is_routed_matmul
 from jdml.compiler.analysis.ragged import GROUPED_DOT
 from jdml.compiler.loss_passes.calls import with_rewritten_jaxpr
-from jdml.compiler.loss_passes.ragged_dot.support import has_custom_rules
 from jdml.tracing.inlining import InlinedJaxpr, rewrite_flat_scopes
-from jdml.tracing.primitives import get_equation_params, is_checkpoint, is_full_remat
+from jdml.tracing.primitives import (
+    get_equation_params,
+    has_custom_rules,
+    is_checkpoint,
+    is_full_remat,
+)
 from jdml.tracing.walk import rewrite_jaxpr, walk_equations
 
 

@@ -10,7 +10,7 @@ from jax.extend.core import JaxprEqn
 from jdml.compiler.analysis.ragged import RAGGED_DOT, ROW, RaggedMatmul
 from jdml.compiler.loss_passes.ragged_dot.primitive import grouped_dot
 from jdml.kernels.experts.backends import Backend
-from jdml.tracing.primitives import CUSTOM_DERIVATIVES, get_primitive_name
+from jdml.tracing.primitives import get_primitive_name
 from jdml.tracing.walk import get_dtype, get_size
 
 SUPPORTED_DTYPES = (jnp.bfloat16, jnp.float16, jnp.float32, jnp.float64)
@@ -27,11 +27,6 @@ _SUPPORTED_PARAMS = (
 def is_nonempty_ragged_dot(equation: JaxprEqn) -> bool:
     """Checks whether the equation is a JAX ragged matmul without empty operands."""
     return get_primitive_name(equation) == RAGGED_DOT and all(map(get_size, equation.invars))
-
-
-def has_custom_rules(equation: JaxprEqn) -> bool:
-    """Checks whether ``jax.grad`` or ``jax.vmap`` would use a custom rule instead of the body."""
-    return get_primitive_name(equation) in (*CUSTOM_DERIVATIVES, "custom_vmap_call")
 
 
 def find_obstacle(equation: JaxprEqn) -> str:

@@ -17,7 +17,8 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import Mesh
 
-from jdml.compiler.gradient_passes.xla_workarounds.manual_ops import constrain, make_open_spec
+from jdml.compiler.gradient_passes.xla_workarounds.manual_ops import make_open_spec
+from jdml.sharding.constrain import constrain_to_spec
 from jdml.sharding.mesh import SEQ
 
 _GROUP_SIZE = 8
@@ -109,7 +110,7 @@ class ShardedScan:
         """Gives every device all elements, and leaves the other dims to XLA."""
 
         def replicate(array: jax.Array) -> jax.Array:
-            return constrain(array, make_open_spec(range(array.ndim), (0, 1)), self.mesh)
+            return constrain_to_spec(array, make_open_spec(range(array.ndim), (0, 1)), self.mesh)
 
         return jax.tree.map(replicate, arrays)
 

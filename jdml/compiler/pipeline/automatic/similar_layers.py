@@ -24,14 +24,7 @@ from jdml.compiler.analysis.flat_program import FlatInstruction, FlatProgram
 from jdml.compiler.analysis.repeated_layers import RepeatedLayers, compute_live_bytes
 from jdml.compiler.analysis.residuals import num_matmuls
 from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
-from jdml.tracing.walk import (
-    get_bodies,
-    get_frames,
-    get_shape,
-    get_size,
-    is_user_file,
-    walk_equations,
-)
+from jdml.tracing.walk import get_frames, get_shape, get_size, is_user_file, walk_bodies
 
 _MIN_MATMULS_PER_LAYER = 2
 """The minimum number of matmuls for a repeating unit to count as a layer."""
@@ -105,8 +98,7 @@ def _find_candidate_repeats(
 
 def _has_kernel(instruction: FlatInstruction) -> bool:
     """Checks whether the instruction is, or contains, a kernel call such as fused attention."""
-    inner = (x for body in get_bodies(instruction) for x in walk_equations(body.jaxpr))
-    return any(get_op_kind(x) is OpKind.KERNEL for x in (instruction, *inner))
+    return any(get_op_kind(x) is OpKind.KERNEL for x in (instruction, *walk_bodies(instruction)))
 
 
 def _get_call_site(instruction: FlatInstruction, with_lines: bool = True) -> Hashable:

@@ -35,7 +35,7 @@ from jdml.tracing.primitives import (
     get_primitive_name,
     is_checkpoint,
 )
-from jdml.tracing.walk import get_bodies, walk_equations
+from jdml.tracing.walk import walk_bodies
 
 
 class LayerParts(NamedTuple):
@@ -109,5 +109,4 @@ def _select_sends(deferrable: list[JaxprEqn]) -> list[JaxprEqn]:
 
 
 def _has_collective(equation: JaxprEqn) -> bool:
-    inner = (x for body in get_bodies(equation) for x in walk_equations(body.jaxpr))
-    return any(get_op_kind(x) is OpKind.COLLECTIVE for x in (equation, *inner))
+    return any(get_op_kind(x) is OpKind.COLLECTIVE for x in (equation, *walk_bodies(equation)))

@@ -29,7 +29,7 @@ from jdml.tracing.dataflow import (
 from jdml.tracing.inlining import InlinedJaxpr
 from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
 from jdml.tracing.signature import is_prng_key
-from jdml.tracing.walk import get_bodies, get_dtype, get_shape, get_size, walk_equations
+from jdml.tracing.walk import get_dtype, get_shape, get_size, walk_bodies
 
 _IMMOVABLE_KINDS = (OpKind.COLLECTIVE, OpKind.SHARD_MAP, OpKind.OPAQUE, OpKind.UNKNOWN)
 _RESHAPES = ("reshape", "squeeze", "transpose")
@@ -147,12 +147,11 @@ def _is_movable(equation: JaxprEqn) -> bool:
     is_scalar = not any(map(get_shape, equation.outvars))
     if is_scalar or equation.effects or get_op_kind(equation) is OpKind.COND:
         return False
-    nested = (x for body in get_bodies(equation) for x in walk_equations(body.jaxpr))
     return not any(
         get_op_kind(x) in _IMMOVABLE_KINDS
         or get_primitive_name(x) in ("sharding_constraint", "device_put", "optimization_barrier")
         or any(is_prng_key(atom.aval) for atom in get_atoms(x))
-        for x in (equation, *nested)
+        for x in (equation, *walk_bodies(equation))
     )
 
 

@@ -24,7 +24,7 @@ from jdml.aggregate.description import MethodDescription
 from jdml.tracing.dataflow import NO_LABELS, Labels, propagate_labels
 from jdml.tracing.linearity import find_affine_operands
 from jdml.tracing.primitives import CONTROL_FLOW, OpKind, get_op_kind, get_primitive_name
-from jdml.tracing.walk import Atom
+from jdml.tracing.walk import get_shape
 
 # The labels of jaxpr variables. Each string only documents what its label means.
 _GRADIENT = "computed from the gradients"
@@ -103,12 +103,12 @@ def _label_outputs(equation: JaxprEqn, operands: list[Labels]) -> Labels:
     name, kind = get_primitive_name(equation), get_op_kind(equation)
     # A scalar is uniform without the label. With it, a scalar predicate would pass the label on to
     # all results of its conditional.
-    uniform = frozenset({_UNIFORM}) if any(map(_has_dims, equation.outvars)) else NO_LABELS
+    uniform = frozenset({_UNIFORM}) if any(map(get_shape, equation.outvars)) else NO_LABELS
     if is_finiteness_check(equation):
         return uniform
     labels = NO_LABELS.union(*operands) - {_UNIFORM}
     is_uniform = [
-        _RESULT not in x and (_UNIFORM in x or not _has_dims(variable))
+        _RESULT not in x and (_UNIFORM in x or not get_shape(variable))
         for variable, x in zip(equation.invars, operands, strict=True)
     ]
     keeps_positions = kind in (OpKind.ELEMENTWISE, OpKind.ANNOTATION) or name in _RESHAPES
@@ -129,7 +129,3 @@ def is_finiteness_check(equation: JaxprEqn) -> bool:
         return name == "is_finite"
     left, right = equation.invars
     return left is right or (isinstance(right, Literal) and bool(np.isinf(right.val).all()))
-
-
-def _has_dims(x: Atom) -> bool:
-    return bool(getattr(x.aval, "shape", ()))
