@@ -11,6 +11,10 @@ Put one into the optimizer that you give to the Trainer. The replicas along its 
     consensus_admm(optax.adam(3e-3), "data", every=8)
 
 Codecs such as ``int8()`` come from :mod:`jdml.communicate.codecs`.
+
+docs/reference/glossary.md defines worker, method, round, codec, anchor and change. ``wire`` is the
+context that the training step passes to a method's ``update``, with its PRNG key and the
+parameters' specs.
 """
 
 from typing import TYPE_CHECKING

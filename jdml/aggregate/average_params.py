@@ -1,9 +1,4 @@
-"""Local SGD and DiLoCo: workers train independently and average their models from time to time.
-
-A *worker* is a data-parallel replica with its own model, and a *codec* compresses what it sends.
-``wire`` is the context that the training step passes to ``update``, with its PRNG key and the
-parameters' specs.
-"""
+"""Local SGD and DiLoCo: workers train independently and average their models from time to time."""
 
 import functools
 from typing import Any, NamedTuple

@@ -1,10 +1,9 @@
 """Metadata for distributed training methods, and their discovery inside an Optax chain.
 
-A *method* is an Optax transformation that communicates between workers, such as local SGD. The
-training step and the Trainer need to know which methods an optimizer contains, but a chain cannot
-be inspected. Every combinator does, however, call the ``init`` and ``update`` of its members.
-:func:`described` wraps these two functions so that they notify a listener, held in a context
-variable. This adds nothing to the optimizer state or to the compiled program.
+The training step and the Trainer need to know which methods an optimizer contains, but a chain
+cannot be inspected. Every combinator does, however, call the ``init`` and ``update`` of its
+members. :func:`described` wraps these two functions so that they notify a listener, held in a
+context variable. This adds nothing to the optimizer state or to the compiled program.
 """
 
 import contextlib

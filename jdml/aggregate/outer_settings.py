@@ -1,8 +1,8 @@
 """Default outer learning rate and momentum for DiLoCo-style training, and related warnings.
 
-In each *round*, K workers take ``every`` local steps. Their parameter changes are then averaged,
-and an outer optimizer applies the mean to the global model. The recipes and ``jdml.islands`` take
-that optimizer's defaults from this module.
+In each round, K workers take ``every`` local steps. Their parameter changes are then averaged, and
+an outer optimizer applies the mean to the global model. The recipes and ``jdml.islands`` take that
+optimizer's defaults from this module.
 
 Averaging reduces noise, but moves the model no further than a single worker would, so the outer
 optimizer must turn the lower noise into a longer step. Short rounds do this with a learning rate

@@ -1,7 +1,7 @@
 """Adapts optimizer state when a run resumes mid-round with a different exchange schedule.
 
-Methods such as local SGD communicate once per *round* of ``every`` steps. They use these functions
-as their ``MethodDescription.convert`` hook, which is called on the restored state.
+Methods such as local SGD communicate once per round of ``every`` steps. They use these functions as
+their ``MethodDescription.convert`` hook, which is called on the restored state.
 """
 
 from typing import Any

@@ -1,9 +1,4 @@
-"""SparseLoCo: local steps, then an exchange of the largest elements of each worker's change.
-
-A *worker* is a data-parallel replica with its own model. Its *change* is its difference from the
-*anchor*, the common model after the last exchange. ``wire`` is the context that the training step
-passes to ``update``, with its PRNG key and the parameters' specs.
-"""
+"""SparseLoCo: local steps, then an exchange of the largest elements of each worker's change."""
 
 import collections
 import math

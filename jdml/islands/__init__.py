@@ -1,9 +1,22 @@
 """Trains one model on *islands*: independent runs that communicate through a folder or a bucket.
 
-Islands may join and leave at any time. Each takes local steps and uploads a *change*, the
-compressed difference of its weights (a pseudo-gradient, as in DiLoCo), to the shared *store*. A
-*round* merges the changes and applies them to the *global model* with an outer optimizer. The
-training that the islands do together is a *job*.
+Islands may join and leave at any time. Each is a group of devices and processes with its own copy
+of the model. It takes local steps and uploads a *change*, the compressed difference of its weights
+(a pseudo-gradient, as in DiLoCo), to the shared *store*, the folder or bucket. A *round* merges the
+changes and applies them to the *global model* with an outer optimizer. The training that the
+islands do together is a *job*.
+
+Terms used in this package:
+
+- The weights are flattened into one vector, which is split into *parts*. A part of a change or of a
+  model is one object in the store.
+- A round updates a range of parts, its *fragment*. A *sweep* is a series of rounds that updates
+  every part once.
+- An *offer* is a small object with which an island announces that its change is fully uploaded.
+- An island commits a round by creating its *record*, which lists the accepted changes.
+- The *outer step* applies the weighted mean of a round's changes to the global model.
+- An *anchor* is a stored snapshot of the global model.
+- An *incarnation* is one launch of an island. Its number is called ``life``.
 """
 
 # docs/internals/islands-protocol.md explains the design.

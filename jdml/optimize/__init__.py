@@ -1,4 +1,13 @@
-"""Solvers for convex problems on one worker, primal and dual."""
+"""Solvers for convex problems on one worker, primal and dual.
+
+Terms used in this package (see also :class:`Problem`):
+
+- The objective P is the mean loss of a linear model plus a penalty R.
+- The *margins* are the model's predictions ``X w + b``.
+- A *method* is a solver, such as ``lbfgs()``.
+- A method's *certificate* is the convergence measure that ``solve`` compares with its tolerance,
+  such as the gradient norm or the duality gap. It is 0 only at a minimum.
+"""
 
 from jdml.optimize.base import Method, Problem
 from jdml.optimize.dual.newton import dual_newton

@@ -1,4 +1,4 @@
-"""Interfaces for convex problems and their solvers (*methods*), and compatibility checks.
+"""Interfaces for convex problems and their solvers (methods), and compatibility checks.
 
 A method is a frozen dataclass. Its functions ``init`` and ``step`` are pure functions of the
 problem and a state. ``measure`` returns the objective and a **certificate** of a state: a measure

@@ -1,9 +1,8 @@
 """Shared building blocks of the descent methods: iterates, curvature, and the line search.
 
-The *margins* of a linear model are its predictions ``X w + b``. Along a direction p they are an
-affine function of the step size, ``a(t) = a(0) + t X p``. They are stored with the parameters, so
-that a line search needs only one matmul with X; after that, each trial step costs a pass over the
-margins. P is the objective: the mean loss plus the penalty.
+Along a direction p, the margins are an affine function of the step size, ``a(t) = a(0) + t X p``.
+They are stored with the parameters, so that a line search needs only one matmul with X; after that,
+each trial step costs a pass over the margins.
 """
 
 from collections.abc import Callable

@@ -1,8 +1,4 @@
-"""``solve``: runs a method until its certificate is at most a tolerance.
-
-A *method* is a solver such as ``lbfgs()``. Its *certificate* is a convergence measure that is 0
-only at a minimum, such as the gradient norm or the duality gap.
-"""
+"""``solve``: runs a method until its certificate is at most a tolerance."""
 
 import contextlib
 import functools

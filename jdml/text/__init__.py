@@ -1,4 +1,8 @@
-"""Batches from text, conversations and token files, in a resumable order, placed on a mesh."""
+"""Batches from text, conversations and token files, in a resumable order, placed on a mesh.
+
+A token is *counted* if it contributes to the loss. The tokenizer gets the documents in batches
+called *jobs*, and a long text in several *fragments*.
+"""
 
 from jdml.text.batches import Batches
 from jdml.text.contents import Document

@@ -1,7 +1,6 @@
 """Tokenizes texts and conversations into memory, and checks them before anything is compiled.
 
-A long text may be split into chunks, each of which is then a document. A token is *counted* if it
-contributes to the loss.
+A long text may be split into chunks, each of which is then a document.
 """
 
 import abc

@@ -5,8 +5,7 @@ devices. The position in the data is therefore the same on all processes, and a 
 exactly with another number of processes.
 
 A *row* is one sequence of the batch, with one or more documents. ``parts`` are the datasets that
-are mixed. An ``Entry`` identifies a document and gives its length, without its tokens. A token is
-*counted* if it contributes to the loss.
+are mixed. An ``Entry`` identifies a document and gives its length, without its tokens.
 """
 
 import datetime

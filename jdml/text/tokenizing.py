@@ -1,7 +1,7 @@
 """Tokenizes a stream of documents on all cores, preserving their order.
 
-Documents are grouped into *jobs* of about ``JOB_SIZE`` characters, and long texts are split into
-*fragments*. The tokenizer parallelizes a batch of texts with its own threads. Chat templates run in
+Documents are grouped into jobs of about ``JOB_SIZE`` characters, and long texts are split into
+fragments. The tokenizer parallelizes a batch of texts with its own threads. Chat templates run in
 Python, where threads can use only a few cores, so large sets of conversations go to a process pool.
 """
 

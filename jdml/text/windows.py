@@ -1,8 +1,8 @@
 """Checks tokenized documents, and fits those that are too long into the context window.
 
-The input comes from ``tokenize``, one *job* (batch of documents) at a time; a long text arrives in
-several *fragments*. A document of more than ``seq_len + 1`` tokens is rejected, split into
-window-sized *pieces*, truncated or dropped.
+The input comes from ``tokenize``, one job at a time; a long text arrives in several fragments. A
+document of more than ``seq_len + 1`` tokens is rejected, split into window-sized *pieces*,
+truncated or dropped.
 
 A job's ``Result`` is ``(documents, summary)``. The highest bit of a token, ``COUNTS``, is set if
 the token contributes to the loss. ``token >= COUNTS`` tests that bit, and ``token & ~COUNTS`` is

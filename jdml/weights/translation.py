@@ -1,8 +1,8 @@
 """Validates and applies ``rename``, ``skip``, ``transpose``, ``reshape`` and ``grow``.
 
-``load`` uses them to translate the tensor names and layouts of a *source* (a weight file or
-checkpoint) to a model's. ``export(like=...)`` uses the same arguments for the reverse direction.
-``grouping`` does the same for ``stack`` and ``split``.
+``load`` uses them to translate the tensor names and layouts of a source to a model's.
+``export(like=...)`` uses the same arguments for the reverse direction. ``grouping`` does the same
+for ``stack`` and ``split``.
 """
 
 import dataclasses

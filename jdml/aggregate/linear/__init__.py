@@ -4,6 +4,10 @@ Each solver is a ``jdml.optimize.Method`` for ``solve``. It needs a problem that
 ``jdml.models.linear.divide`` has partitioned. The solvers of ``jdml.optimize`` that use all samples
 in each step also run on several devices: if ``shard_problem`` has sharded the data, the compiler
 inserts the necessary all-reduces.
+
+The notation follows ``jdml.optimize``, which defines margins and certificates: P is the objective,
+φ the loss, R the penalty, and s the sample weights. ``problem.rows`` is X in K blocks, one per
+worker, and ``rows.each(f, per_worker, shared)`` runs f on every block.
 """
 
 from jdml.aggregate.linear.by_feature import feature_cocoa, gauss_seidel, jacobi

@@ -1,11 +1,6 @@
 """Solvers for linear models partitioned by feature: CoCoA, Jacobi and Gauss-Seidel.
 
 Each worker holds some columns of X and optimizes their weights. The margins are replicated.
-
-Notation follows ``jdml.optimize.Problem``: P is the objective, φ the loss, R the penalty, s the
-sample weights, and the *margins* are the predictions ``X w + b``. ``problem.rows`` is X in K
-blocks, one per worker, and ``rows.each(f, per_worker, shared)`` runs f on every block. A
-*certificate* is the convergence measure that ``solve`` compares with its tolerance.
 """
 
 import dataclasses

@@ -1,9 +1,6 @@
 """CoCoA and CoCoA+: workers optimize the dual on their own samples and exchange changes of w.
 
-Notation follows ``jdml.optimize.Problem``: P is the objective, φ the loss, R the penalty, s the
-sample weights, and the *margins* are the predictions ``X w + b``. D is the dual objective, α holds
-one dual variable per sample, and λ is the l2 strength. ``problem.rows`` is X in K blocks, one per
-worker, and ``rows.each(f, per_worker, shared)`` runs f on every block.
+D is the dual objective, α holds one dual variable per sample, and λ is the l2 strength.
 
 ``u = (1/λn) Σ s_i α_i x_i`` determines the weights by soft thresholding: ``w = soft(u, κ)`` with
 ``κ = l1 / l2``. In a round, each worker proposes changes Δα and Δu from a subproblem whose

@@ -1,10 +1,4 @@
-"""Consensus ADMM for linear models, with Newton's method for the local problems.
-
-Notation follows ``jdml.optimize.Problem``: P is the objective, φ the loss, R the penalty, s the
-sample weights, and the *margins* are the predictions ``X w + b``. ``problem.rows`` is X in K
-blocks, one per worker, and ``rows.each(f, per_worker, shared)`` runs f on every block. A
-*certificate* is the convergence measure that ``solve`` compares with its tolerance.
-"""
+"""Consensus ADMM for linear models, with Newton's method for the local problems."""
 
 import dataclasses
 import math

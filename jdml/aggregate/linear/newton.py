@@ -1,11 +1,6 @@
 """DANE and GIANT: Newton methods that average the directions from the workers' local Hessians.
 
 :func:`minimise` is Newton's method for a worker's local problem, which consensus ADMM needs too.
-
-Notation follows ``jdml.optimize.Problem``: P is the objective, φ the loss, R the penalty, s the
-sample weights, and the *margins* are the predictions ``X w + b``. ``problem.rows`` is X in K
-blocks, one per worker, and ``rows.each(f, per_worker, shared)`` runs f on every block. A
-*certificate* is the convergence measure that ``solve`` compares with its tolerance.
 """
 
 import dataclasses

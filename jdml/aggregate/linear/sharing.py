@@ -1,10 +1,4 @@
-"""Sharing ADMM for data partitioned by feature: workers agree on the sum of their margins.
-
-Notation follows ``jdml.optimize.Problem``: P is the objective, φ the loss, R the penalty, s the
-sample weights, and the *margins* are the predictions ``X w + b``. ``problem.rows`` is X in K
-blocks, one per worker, and ``rows.each(f, per_worker, shared)`` runs f on every block. A
-*certificate* is the convergence measure that ``solve`` compares with its tolerance.
-"""
+"""Sharing ADMM for data partitioned by feature: workers agree on the sum of their margins."""
 
 import dataclasses
 import math

@@ -1,4 +1,9 @@
-"""Gradient compression: codecs that encode floats as packed bytes, and decode them."""
+"""Gradient compression: codecs that encode floats as packed bytes, and decode them.
+
+A *row* is one message to be encoded, and its *payload* is the encoded form. The sparse codecs
+select elements with a packed bit mask (``BitPacking``). A *place* is an element's bit position in
+that mask.
+"""
 
 from jdml.communicate.codecs.base import Codec, Encoded, Payload, Reducer
 from jdml.communicate.codecs.block_int import BlockInt, int2, int4, int8

@@ -1,9 +1,8 @@
 """Base classes of block-wise quantizers: a few scales per block, and a short code per element.
 
-A *row* is one message to be encoded, and a *block* is a group of consecutive elements that share a
-scale. If several codes fit into a byte, the row is split into as many equal segments, called
-*runs*, and each byte holds one code from each run. A *grid* holds the parameters that map between a
-block's codes and values.
+A *block* is a group of consecutive elements that share a scale. If several codes fit into a byte,
+the row is split into as many equal segments, called *runs*, and each byte holds one code from each
+run. A *grid* holds the parameters that map between a block's codes and values.
 
 Padding to whole blocks enlarges the payload of a small model. 28,768 elements among eight workers
 are rows of 3,596; with blocks of 512 and two codes per byte, they would be padded to 4,096, a

@@ -1,8 +1,8 @@
 """Finds the k elements of largest magnitude in each row, exactly and without sorting.
 
 The top-k and threshold codecs use this module. Selected elements are returned as a packed bit mask,
-or as *places*: bit positions in that mask, which ``BitPacking.elements`` converts to indices. The
-mask is stored as uint32 *words*. An element *reaches* a threshold if it is at least as large.
+or as places, which ``BitPacking.elements`` converts to indices. The mask is stored as uint32
+*words*. An element *reaches* a threshold if it is at least as large.
 
 Magnitudes are compared by the integer value of the bits of ``|x|``. This order also includes
 subnormal numbers, which XLA's float arithmetic treats as zero. Infinity is larger than all finite

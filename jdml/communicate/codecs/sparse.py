@@ -1,7 +1,6 @@
 """Base class of the sparse codecs, which send the indices and values of some elements.
 
-A *row* is one message to be encoded. Its payload has a fixed number of *slots*, each for one
-element. A *place* is an element's bit position in a packed selection mask (``BitPacking``).
+A row's payload has a fixed number of *slots*, each for one element.
 
 An index of 22 bits would take 4 bytes without compression. Elias-Fano coding stores the lowest 8 or
 16 bits of each index directly. The remaining high bits are ascending, and their differences are

@@ -6,7 +6,7 @@ that one worker sends to another.
 
 Each collective defines ``exchange(rows, encoder, key) -> (received rows, compression error)``.
 ``exchange_rows`` converts the leaves to rows and back, and handles error feedback, other mesh axes
-and the ``Derivative``. A *payload* is the encoded form of rows.
+and the ``Derivative``.
 """
 
 from typing import NamedTuple

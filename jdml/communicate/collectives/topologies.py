@@ -5,9 +5,9 @@ residual, which is returned only with error feedback, is the worker's share of t
 of this round. The exact mean equals the returned mean plus the mean of the workers' residuals.
 Without compression the vector may also be f64.
 
-A *worker* is one position along ``axis``, and a *payload* is the output of the codec. In the
-formulas, d is the length of the vector. ``in_chunks`` pads and reshapes the vector to one row per
-chunk, ``in_one`` undoes that, and ``key_of`` folds integers into a random key.
+A worker is one position along ``axis``. In the formulas, d is the length of the vector.
+``in_chunks`` pads and reshapes the vector to one row per chunk, ``in_one`` undoes that, and
+``key_of`` folds integers into a random key.
 """
 
 from collections.abc import Callable

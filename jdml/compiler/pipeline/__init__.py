@@ -1,4 +1,16 @@
-"""Runs the layers of a network in stages; ``jdml.partition.pipeline`` exports the public names."""
+"""Runs the layers of a network in stages; ``jdml.partition.pipeline`` exports the public names.
+
+Terms used in this package:
+
+- A *segment* is a run of consecutive layers on one stage. Each stage holds ``chunks`` segments,
+  which are also called its *chunks*. It holds more than one in an interleaved schedule.
+- A stage runs three operations: the forward pass (F), the backward pass (B), and a delayed weight
+  gradient (W).
+- A *tick* is one time step of the schedule. In a tick, each stage is idle or runs one operation on
+  one micro-batch and one segment.
+- The *ends* are the code before and after the layers, such as the embedding and the head. Their
+  parameters are called ``others``.
+"""
 
 # The modules:
 # - pipeline: the public interface.

@@ -1,6 +1,5 @@
 """Support for pipelines whose layers are of several kinds, such as local and global attention.
 
-The model is split into *segments* of consecutive layers, and each stage holds ``chunks`` segments.
 The *stack* holds the layers' parameters. It has one entry per kind, stacked along dim 0 in model
 order. Each kind therefore has a separate ``LayerAssignment``, with the same segment boundaries.
 

@@ -1,8 +1,7 @@
 """The model as a pipeline sees it: three user functions, each stage's inputs, and random keys.
 
 ``first`` (such as the embedding) runs before the layers, ``block`` is one layer, and ``last``
-computes the loss. ``others`` are the parameters of ``first`` and ``last``. A *chunk* is a run of
-consecutive layers on one stage.
+computes the loss. ``others`` are the parameters of ``first`` and ``last``.
 
 This module also validates these functions, averages their results over micro-batches, and has a
 sequential reference implementation.

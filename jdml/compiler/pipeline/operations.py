@@ -1,8 +1,7 @@
-"""The program that each pipeline stage runs: a scan over the time steps (*ticks*) of a schedule.
+"""The program that each pipeline stage runs: a scan over the ticks of a schedule.
 
-In each tick a stage is idle, or runs one operation on one micro-batch and one *segment* (a run of
-consecutive layers): the forward pass (F), the backward pass (B), or a delayed weight gradient (W).
-The ``Timetable`` lists these operations, and the buffer slots that carry values between ticks.
+The ``Timetable`` lists each tick's operations, and the buffer slots that carry values between
+ticks.
 
 All code here runs inside a ``shard_map`` that is manual over the stage axis; other axes stay
 automatic. All devices run the same program, in which ``jax.lax.switch`` selects each stage's

@@ -7,11 +7,7 @@
 ``pipe(params, batch, key)`` is a loss function like any other. ``jax.value_and_grad`` of it runs
 the schedule with forward and backward passes; a plain call runs only the forward passes.
 
-F and B denote a stage's forward and backward operations, and a *tick* is one time step of the
-schedule. The *ends* (``others``) are the parameters outside the layers, such as embedding and head.
-
-A *segment* is a run of consecutive layers on one stage. Each stage holds ``chunks`` segments, which
-is more than one in an interleaved schedule. S is the number of stages, and M that of micro-batches.
+S is the number of stages, and M that of micro-batches.
 """
 
 import dataclasses

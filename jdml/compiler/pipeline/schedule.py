@@ -1,6 +1,6 @@
 """The order of each stage's operations: GPipe, 1F1B, interleaved 1F1B and zero-bubble (ZB-H1).
 
-A model of L layers is split into ``num_stages × chunks`` consecutive *segments*. Stage s holds
+A model of L layers is split into ``num_stages × chunks`` consecutive segments. Stage s holds
 segments ``s, num_stages + s, 2 num_stages + s, …``, its chunks. For every micro-batch and chunk a
 stage runs these operations:
 

@@ -1,8 +1,7 @@
 """The loop over one pipeline stage's layers, and helpers for indexing its buffers.
 
-A stage holds one or more *chunks* of consecutive layers. Layers may be of several *kinds*, each
-with a different function and separately stacked parameters. ``StageOperations`` builds its forward
-and backward passes on this module.
+Layers may be of several *kinds*, each with a different function and separately stacked parameters.
+``StageOperations`` builds its forward and backward passes on this module.
 """
 
 from collections.abc import Callable

@@ -1,8 +1,6 @@
 """Simulates a pipeline schedule without running a model, and shows it as text or as a plot.
 
-The operations are forward passes (F), backward passes (B), and delayed parameter gradients (W).
-Each stage holds ``chunks`` *segments* of consecutive layers; chunk c of stage s is segment
-``c * num_stages + s`` of the model. A *tick* is a time slot for one operation on each stage.
+Chunk c of stage s is segment ``c * num_stages + s`` of the model.
 """
 
 from __future__ import annotations

@@ -1,7 +1,5 @@
 """Converts a pipeline schedule to the lookup table that drives the compiled program.
 
-Time advances in *ticks*. In each tick every stage runs at most one operation on one *segment* of
-consecutive layers: a forward pass (F), a backward pass (B), or a delayed weight gradient (W).
 Values that later ticks need are stored in numbered slots of a few buffers. Each buffer has as many
 slots as are live at the same time.
 

@@ -1,10 +1,10 @@
 """Splits a corpus among the islands that share it, without extra requests to the store.
 
 The islands read one endless order of the samples (``jdml.text.batches.Order``); a *position* is an
-index into that order. With each *change* (weight update) that it uploads, an island reports the
-positions that it has read and will read next. The record of each committed round accumulates these
-reports. From the record, every island computes the same split of the unread positions, in
-proportion to the islands' speeds.
+index into that order. With each change that it uploads, an island reports the positions that it has
+read and will read next. The record of each committed round accumulates these reports. From the
+record, every island computes the same split of the unread positions, in proportion to the islands'
+speeds.
 
 Agreement on a round does not depend on this split: after a wrong prediction, some samples are only
 read twice, or an epoch later.

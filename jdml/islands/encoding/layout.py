@@ -1,6 +1,6 @@
 """Lays out the trained weights as one flat f32 vector, and splits the vector for transfer.
 
-Islands encode their weight updates (*changes*) from this vector, in three nested units:
+Islands encode their changes from this vector, in three nested units:
 
 - A *row* is encoded with shared scales. It is a block of consecutive elements, or a tile of a leaf
   if the updates are sparse.

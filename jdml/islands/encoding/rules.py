@@ -1,6 +1,6 @@
 """Update rules for islands: the compression of their updates, and the outer optimizer.
 
-In each round, every island sends a *change*: its weights before some local steps minus its weights
+In each round, every island sends a change: its weights before some local steps minus its weights
 after them. The outer optimizer applies the weighted mean of the changes to the global model, as if
 it were a gradient.
 

@@ -1,9 +1,8 @@
 """Shards the host-side work on the weights across the processes of an island.
 
-The weights are flattened into vectors, which are exchanged in *parts* of one store object each.
-Every process holds one range of each vector in local files. It encodes, uploads, downloads and
-merges the parts of that range when process 0 calls it by RPC. The ranges follow the store's format
-and not the mesh, so each process gets its weights through the devices.
+Every process holds one range of each flat vector of weights in local files. It encodes, uploads,
+downloads and merges the parts of that range when process 0 calls it by RPC. The ranges follow the
+store's format and not the mesh, so each process gets its weights through the devices.
 """
 
 import collections

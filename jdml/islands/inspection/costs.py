@@ -1,9 +1,8 @@
 """Estimates the traffic, storage and disk space that a job of islands needs.
 
-The estimates use only the shapes of the weights and a short probe of the link. They are per
-*sweep*, one exchange of all weights: each island uploads its *change* (compressed weight update),
-and downloads either the other changes or their merged result. Every few sweeps, one island also
-stores a snapshot of the global model.
+The estimates use only the shapes of the weights and a short probe of the link. They are per sweep:
+each island uploads its change, and downloads either the other changes or their merged result. Every
+few sweeps, one island also stores a snapshot of the global model.
 """
 
 from collections.abc import Sequence

@@ -1,10 +1,6 @@
 """Gets a job's trained weights from its store, without an island.
 
 This gives trees and arrays; ``jdml.recipes.export`` saves a decoder in Hugging Face's format.
-
-An *island* is one of several independent runs that train a model together, as one *job*, through a
-shared folder or bucket (the *store*). Each *round* merges their weight updates into the global
-model. The code calls such an update a *change*.
 """
 
 import collections

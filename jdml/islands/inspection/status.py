@@ -1,11 +1,7 @@
 """The state of a job and of its islands, read from the store.
 
 ``jdml islands status`` prints the result. It is built from the islands' heartbeats and the records
-of the committed rounds, which list the accepted weight updates (*changes*).
-
-An *island* is one of several independent runs that train a model together, as one *job*, through a
-shared folder or bucket (the *store*). Each *round* merges their weight updates into the global
-model.
+of the committed rounds.
 """
 
 import dataclasses

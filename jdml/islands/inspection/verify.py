@@ -1,8 +1,7 @@
 """Checks the integrity of a job's store, for ``jdml islands verify``.
 
-The store has a record of each round, the islands' weight updates (*changes*), and occasional
-snapshots of the global model (*anchors*). This module checks that the records are consistent, and
-that replaying the changes on a snapshot reproduces the digest of each round's model.
+This module checks that the records are consistent, and that replaying the changes on an anchor
+reproduces the digest of each round's model.
 """
 
 import dataclasses

@@ -1,8 +1,6 @@
 """The keys of a job's objects in the store that its islands share.
 
-R is a round, NAME an island, and LIFE the number of that island's launch (its incarnation). A
-*change* is an island's compressed weight update, stored in several parts. A *fragment* is the range
-of parts that a round updates.
+R is a round, NAME an island, and LIFE the number of that island's launch (its incarnation).
 
 ::
 

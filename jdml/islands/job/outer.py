@@ -1,9 +1,8 @@
 """The global model, its digest, and the outer step that applies a round to it part by part.
 
-The outer optimizer treats the weighted mean of the islands' weight updates (*changes*) as a
-gradient. It works on one *part* at a time: a range of the flattened weights that is stored as one
-object. Every island repeats this computation and must get the same bits, which the digest checks.
-A part consists of *pieces*, smaller ranges that are encoded and decoded separately.
+The outer optimizer treats the weighted mean of the islands' changes as a gradient. It works on one
+part at a time. Every island repeats this computation and must get the same bits, which the digest
+checks. A part consists of *pieces*, smaller ranges that are encoded and decoded separately.
 """
 
 import contextlib

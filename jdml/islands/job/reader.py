@@ -1,14 +1,9 @@
 """Reads a job of islands from its store, and replays its rounds. It needs no model code.
 
-*Islands* are groups of devices that train one model, and communicate through a shared store.
+Any global model can be rebuilt by replaying rounds on an earlier anchor. :mod:`.keys` lists all
+objects.
 
-In each round, islands upload *changes* (compressed weight updates), and a *record* lists the
-accepted ones. Any global model can be rebuilt by replaying rounds on an earlier snapshot, called an
-*anchor*. The flattened weights are split into *parts* of one store object each, and a round updates
-a range of parts, its *fragment*. :mod:`.keys` lists all objects.
-
-An *offer* announces a fully uploaded change. A *life* is one launch of an island. The *merged
-change* is the mean of a round's changes, and the *outer step* applies it to the global model.
+The *merged change* is the mean of a round's changes.
 """
 
 import contextlib

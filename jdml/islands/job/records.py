@@ -1,11 +1,7 @@
 """The JSON metadata that islands exchange through their store.
 
-Islands are independent runs that train one model. Each *round* merges their updates for a range of
-the weights, and a *sweep* is a series of rounds that covers the model once.
-
-``PseudoGradient`` describes an island's weight update, ``Record`` a committed round, and
-``Heartbeat`` an island's state. The weights themselves are stored separately, in *parts*: ranges of
-the flattened model with one object each. An *offer* announces an uploaded update.
+``PseudoGradient`` describes an island's change, ``Record`` a committed round, and ``Heartbeat`` an
+island's state. The weights themselves are stored separately, in parts.
 
 The field names are the stored keys; ``jdml.migrations.islands`` fills in those that are missing.
 Wall times are only for display, and never decide a round.

@@ -1,8 +1,11 @@
 """The protocol by which islands agree on rounds. It uses no device, so tests can simulate it.
 
-Each island uploads a *change* (its compressed weight update) to the shared store. One island
-commits the round by creating a record of the accepted changes, and all apply them to their copies
-of the global model. A round may cover only some weights; a *sweep* of rounds covers all once.
+Each island uploads a change to the store. One island commits the round, and all apply the accepted
+changes to their copies of the global model. The *open* round is the one after the last applied
+round.
+
+In a *sharded* merge, the islands in ``Record.mergers``, the *mergers*, each average some of the
+parts for all others. Otherwise every island merges all parts.
 
 ``joining`` runs once, at an island's start. After that, ``member`` runs five components:
 

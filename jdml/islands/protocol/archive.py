@@ -1,8 +1,7 @@
 """Stores snapshots of the global model, and deletes the objects that they make obsolete.
 
-An island that joins late loads a snapshot (an *anchor*) and replays the weight updates (*changes*)
-of the rounds after it. The interval between snapshots is counted in *sweeps*; a sweep is a run of
-rounds that updates every weight once.
+An island that joins late loads an anchor and replays the changes of the rounds after it. The
+interval between anchors is counted in sweeps.
 """
 
 import collections

@@ -1,18 +1,13 @@
 """Decides when the open round is complete, and commits it by creating its record.
 
-An island announces its uploaded weight update (*change*) with a small object, an *offer*. Any
-island with an offer may commit the round; the store's create-if-absent write picks one winner. With
-many islands, one polls the offers and the others take over only if it is late, so that the requests
-per island do not grow with their number. Clocks and listings only affect which islands are waited
-for, never the agreement.
+Any island with an offer may commit the round; the store's create-if-absent write picks one winner.
+With many islands, one polls the offers and the others take over only if it is late, so that the
+requests per island do not grow with their number. Clocks and listings only affect which islands are
+waited for, never the agreement.
 
-A change is *full* if it has all steps of a round. A round takes a range of its *parts* (stored
-chunks), the round's *fragment*. *Lockstep* means that ``island.delay`` is set.
+A change is *full* if it has all steps of a round. *Lockstep* means that ``island.delay`` is set.
 
-In a *sharded* merge, the islands in ``Record.mergers`` each merge some of the parts; otherwise
-every island merges all of them. A *sweep* is one pass of the rounds over the whole model. Offers
-are identified by a ``ChangeKey``, ``(island name, life, round)``, where *life* counts the island's
-starts.
+Offers are identified by a ``ChangeKey``, ``(island name, life, round)``.
 """
 
 import dataclasses

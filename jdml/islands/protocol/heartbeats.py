@@ -3,9 +3,8 @@
 A heartbeat is a small object in the shared store that an island rewrites regularly. The other
 islands use it to detect failures and to decide which islands a round should wait for.
 
-An *island* is one of the machines or clusters that train a model together. In a heartbeat, ``beat``
-is the interval in seconds, ``count`` numbers the writes, and ``life`` increases when a new process
-claims the island's name.
+In a heartbeat, ``beat`` is the interval in seconds, ``count`` numbers the writes, and ``life``
+increases when a new process claims the island's name.
 """
 
 import dataclasses

@@ -1,7 +1,6 @@
 """Downloads and verifies the changes of the open round, and caches them for the merge.
 
-A *change* is an island's compressed weight update. It is stored in several *parts*, and each part
-is downloaded by the process of this island that will merge it.
+Each part of a change is downloaded by the process of this island that will merge it.
 """
 
 import threading

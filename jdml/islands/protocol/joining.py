@@ -1,13 +1,11 @@
 """Joins an island to a job: creates or validates the job, and claims the island's name.
 
-An *island* trains on its own, and exchanges weight updates with the other islands of its *job*
-through a *store* (a folder or bucket). It rewrites a heartbeat there at least every ``beat``
-seconds. ``create`` never overwrites and returns the stored object, so a race has one winner.
+An island rewrites its heartbeat in the store at least every ``beat`` seconds. ``create`` never
+overwrites and returns the stored object, so a race has one winner.
 
 The first island writes ``run.json`` to the shared store, and later islands check that their
-settings and initial weights match it. Each launch of an island is an *incarnation* (``life`` in the
-store). It claims the name by creating a numbered record, so that no two processes use one name. An
-*offer* is the object that announces an uploaded weight update (*change*).
+settings and initial weights match it. Each incarnation of an island claims the name by creating a
+numbered record, so that no two processes use one name.
 """
 
 import contextlib

@@ -1,12 +1,7 @@
 """Connects the protocol components of one island, and derives the state in its heartbeat.
 
-The background work consists of four *activities*: writing heartbeats, uploading weight updates
-(*changes*), following the rounds, and storing model snapshots. Each is a function that returns the
-seconds until its next call. ``MemberRunner`` runs each in a thread.
-
-An *island* is one of several independent runs that train a model together, as one *job*, through a
-shared folder or bucket (the *store*). Each *round* merges their weight updates into the global
-model.
+The background work consists of four activities: writing heartbeats, uploading changes, following
+the rounds, and storing model snapshots. ``MemberRunner`` runs each in a thread.
 """
 
 import dataclasses

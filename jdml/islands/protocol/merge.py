@@ -1,14 +1,10 @@
 """Applies one committed round to an island's copy of the global model.
 
-*Islands* train independently, and communicate only through a shared *store*. After each round, the
-*outer step* applies their averaged updates to the global model.
-
-The islands' weight updates (*changes*) are stored in chunks called *parts*. With few islands, each
-downloads and averages all changes. With many, the merge is *sharded*, like a reduce-scatter and an
-all-gather through the store: the round's record assigns the parts to *mergers*. Each merger
-averages its parts of all changes and uploads the results, which the other islands fetch. A merged
-part is a function of the record and the changes, so any island can create a late one without a
-lease.
+With few islands, each downloads and averages all changes. With many, the merge is sharded, like a
+reduce-scatter and an all-gather through the store: the round's record assigns the parts to mergers.
+Each merger averages its parts of all changes and uploads the results, which the other islands
+fetch. A merged part is a function of the record and the changes, so any island can create a late
+one without a lease.
 """
 
 import contextlib

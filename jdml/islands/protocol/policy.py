@@ -3,13 +3,11 @@
 Only the island that commits the round computes the record, which the others read. It may
 therefore depend on clocks, and change between versions.
 
-A *change* is an island's weight update, and its *length* the number of local steps in it. The
-flattened model is split into *parts*. A round updates a range of parts, its *fragment*, and a
-*sweep* of rounds updates every part once. *Mergers* are the islands that each average some parts
-for all others. In a *pooled* job, the steps of the islands that share its corpus add up.
+The *length* of a change is the number of local steps in it. In a *pooled* job, the steps of the
+islands that share its corpus add up.
 
-An *island* is an independently running participant in the job. Its *link* is its connection to the
-shared store. In an *automatic* job (``every="auto"``), rounds are as short as the links allow.
+An island's *link* is its connection to the shared store. In an *automatic* job (``every="auto"``),
+rounds are as short as the links allow.
 """
 
 import collections

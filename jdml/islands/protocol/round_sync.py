@@ -1,13 +1,8 @@
 """Keeps an island's copy of the global model up to date with the committed rounds.
 
-``RoundSync`` starts from the initial weights or a stored snapshot. It then polls the store for the
-next round's record, or commits the round itself, applies the weight updates (*changes*) that the
-record lists, and compares the model's digest with that of the other islands. A round may cover only
-a *fragment* of the model; a *sweep* of rounds covers all of it.
-
-An *island* is a group of devices that trains on its own, and communicates with other islands
-through a shared store. Its *offer* is the change that it has announced. The *open* round is the one
-after the last applied round, and an *anchor* is a stored snapshot of the global model.
+``RoundSync`` starts from the initial weights or an anchor. It then polls the store for the next
+round's record, or commits the round itself, applies the changes that the record lists, and compares
+the model's digest with that of the other islands.
 """
 
 import math

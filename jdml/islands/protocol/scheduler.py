@@ -1,22 +1,16 @@
 """Decides when an island trains, sends its weight update, waits, or adopts a new global model.
 
-An *island* is one of several independent runs that together train one model (the *job*). Each
-*round* merges their updates into a new global model. An *incarnation* is one launch of an island.
-
-The island's weights ``x`` are ``base`` plus the work that it has not sent. When it sends the
-*change* ``base - x``, ``x`` becomes the base. When a global model ``a`` arrives, ``x <- x + (a -
-base)`` and ``a`` becomes the base, so that the steps taken meanwhile are carried into the next
-round.
+The island's weights ``x`` are ``base`` plus the work that it has not sent. When it sends the change
+``base - x``, ``x`` becomes the base. When a global model ``a`` arrives, ``x <- x + (a - base)`` and
+``a`` becomes the base, so that the steps taken meanwhile are carried into the next round.
 
 Those steps ``w = x - base`` keep the islands apart, as a longer round would. So only ``c w``
 stays in the weights: ``x <- a + c w``. The base becomes ``a + (c - 1) w``, so the next
 change still has all of ``w``.
 
-This applies separately to each *part* (chunk) of the flattened weights. A round updates a range of
-parts, its *fragment*, and a *sweep* of rounds updates all parts. An island sends the next round's
-fragment, and adopts the parts that rounds have updated. If its change misses the round, that work
-counts as unsent again. After many misses it sends a change of the whole model, which the rounds
-take fragment by fragment.
+This applies separately to each part. An island sends the next round's fragment, and adopts the
+parts that rounds have updated. If its change misses the round, that work counts as unsent again.
+After many misses it sends a change of the whole model, which the rounds take fragment by fragment.
 """
 
 import collections

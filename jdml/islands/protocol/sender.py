@@ -1,8 +1,7 @@
 """Encodes, uploads and announces an island's weight updates, with error feedback.
 
-An update (*change*) is ``before - after`` plus the residual of earlier compression. It is uploaded
-in *parts* of one object each. A small object, the *offer*, then tells the other islands that the
-change is complete.
+A change is ``before - after`` plus the residual of earlier compression. The sender uploads its
+parts first, and then the offer.
 
 A round then decides on the change, and its outcome selects the residual for the next one: the new
 residual if ``"accepted"``; the old one if ``"missed"``, because that work is sent again; and zeros

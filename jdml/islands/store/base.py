@@ -1,8 +1,5 @@
 """The interface of the object store through which islands communicate.
 
-An *island* is a group of devices that trains independently, and exchanges its progress with the
-other islands once per *round*.
-
 The base class adds timeouts, traffic counters and encryption to every backend. Islands agree on
 rounds through :meth:`Store.create`, an atomic create-if-absent write.
 """

@@ -1,6 +1,6 @@
 r"""Encrypts and authenticates the objects of any kind of store with a job's key.
 
-A *store* is the folder or bucket shared by a job's *islands* (machines or clusters). It holds::
+The store holds::
 
     encryption.json   created once, readable: the format, a random id of the job, a check of the key
     any other object  "jdml.encrypted.1\n", a random nonce of 12 bytes, AES-256-GCM of the contents

@@ -4,8 +4,6 @@ After each step, process 0 asks the ``SyncScheduler`` for an action, and all pro
 continue training, wait for a round, copy the weights to the host to send an update, or move the
 weights to a new global model (``"shift"``, ``"carry"`` or ``"reset"``). A shift keeps the
 island's unsent progress in the weights, a carry keeps a fraction of it, and a reset drops it.
-
-On the host the weights are one flat *vector*, of which a *span* is a slice.
 """
 
 import functools

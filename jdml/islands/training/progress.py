@@ -1,9 +1,7 @@
 """Logs an island's progress: which islands contribute, and whether its own steps are accepted.
 
-The messages are derived from the record of each round, which lists the accepted weight updates
-(*changes*). They also warn of duplicate data, slow links and lost work.
-
-An *island* trains its own copy of the model. A *round* merges the islands' updates.
+The messages are derived from the record of each round. They also warn of duplicate data, slow links
+and lost work.
 """
 
 import collections

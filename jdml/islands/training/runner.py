@@ -2,7 +2,7 @@
 
 An island is one of several independent runs that train one model through a shared store.
 
-Each thread repeats one *activity* of the ``Member``: writing heartbeats, uploading weight updates,
+Each thread repeats one activity of the ``Member``: writing heartbeats, uploading weight updates,
 following the rounds, or storing model snapshots. The training thread calls
 :meth:`MemberRunner.next_action` between its steps.
 """

@@ -1,11 +1,8 @@
 """Joins a training run to a job of islands, or creates the job if the store is empty.
 
-An *island* is a group of processes that trains its own copy of the model. The islands of a *job*
-merge their updates through a *store*, a shared folder or bucket. ``run.json`` defines the job.
-
-Process 0 joins (:func:`join`). If all processes can reach the store, :func:`share_work` then shards
-the encoding, transfers and merging across them, in *parts*: ranges of the flattened weights with
-one store object each.
+Process 0 joins the job (:func:`join`), which ``run.json`` in the store defines. If all processes
+can reach the store, :func:`share_work` then shards the encoding, transfers and merging across them,
+part by part.
 """
 
 import contextlib

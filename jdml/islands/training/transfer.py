@@ -1,7 +1,7 @@
 """Copies weights between sharded device arrays and a flat host vector, with bounded memory.
 
-Islands (independent machines that train one model) exchange their weights as such vectors. Each
-process of an island stores one *span* (contiguous range) of a vector.
+Islands exchange their weights as such vectors. Each process of an island stores one span of a
+vector.
 
 The copy proceeds in *batches* (of weights, not of data): several small leaves, or one *box*
 (rectangular slice) of a large leaf. One jitted program converts a batch to or from a flat,

@@ -1,8 +1,7 @@
 """Reads an island's trained weights from its devices, and applies global updates to its state.
 
-An *island* is a group of devices that trains on its own, and merges its progress with other islands
-in *rounds*. Islands exchange weights as flat host vectors. When a round's result arrives, the
-parameters are either *shifted* by the difference of two vectors, or *reset* to the global model.
+Islands exchange weights as flat host vectors. When a round's result arrives, the parameters are
+either *shifted* by the difference of two vectors, or *reset* to the global model.
 """
 
 import collections

@@ -13,7 +13,6 @@ device to decide whether to skip a round (one step of the ring). In contiguous o
 therefore computes the masked rounds too, and discards them. This takes no longer, because the last
 device has no round to skip.
 
-A *chunk* is a run of consecutive positions: a device has two in zigzag order, and otherwise one.
 ``held`` has the keys and values of a round, ``[2, batch, kv_heads, local seq, head_dim]``.
 """
 

@@ -2,10 +2,7 @@
 
 The sequence is sharded over K devices, and is subdivided in three ways:
 
-- A *chunk* is a range of consecutive positions. A device's shard is one chunk, or an early and a
-  late chunk in zig-zag order (``order.py``).
-- A *tile* is the range of a chunk whose scores are computed at once.
-- A *piece* is the unit of communication: a few tiles of every device's keys and values.
+A *piece* is the unit of communication: a few tiles of every device's keys and values.
 
 The next piece is sent while the current one is processed. In the backward pass the gradients of a
 piece are returned as soon as they are computed. A device therefore stores at most two pieces of

@@ -1,5 +1,8 @@
 """Mixtures of experts: a layer has many networks, and each token uses only a few of them.
 
+Each token chooses k of the E experts. A *choice* is one (token, expert) pair, and is one row to
+process. A *place* is a slot for one row in a sorted and padded buffer.
+
 Reading order: ``routing`` (the selection of experts, and the load-balancing losses), ``kernels``
 (with the reference), ``capacity`` and ``dropless`` (efficient algorithms, on one device or with
 experts sharded over a mesh axis), ``rows``, ``products``, ``batched`` and ``backends`` (their

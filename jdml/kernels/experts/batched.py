@@ -1,7 +1,6 @@
 """Grouped matmuls for GPUs: batched matmuls of a fixed number of blocks of rows.
 
-A mixture of E experts multiplies each token (a row) with the kernels of the experts it chose. A
-*choice* is one (token, expert) pair, and a *place* is a slot for one row in a padded buffer.
+A mixture of E experts multiplies each token (a row) with the kernels of the experts it chose.
 
 On a GPU the host waits for the device in every iteration of a loop whose length depends on the
 data, and without cuDNN's kernel (``backends``) XLA's ``ragged_dot`` multiplies every row with every

@@ -1,9 +1,8 @@
 """Dropless mixture of experts: every token is processed by all of its experts.
 
-Each token chooses k of E experts, and each such *choice* is one row to process. On one device the
-choices are sorted by expert, and each group of rows is multiplied by its expert's kernels
-(``products``). This takes k matmuls per token, plus a small amount of padding; on a GPU without a
-kernel for this, the padding can double the work (``backends``).
+On one device the choices are sorted by expert, and each group of rows is multiplied by its expert's
+kernels (``products``). This takes k matmuls per token, plus a small amount of padding; on a GPU
+without a kernel for this, the padding can double the work (``backends``).
 
 If the experts are sharded over n devices, each token is sent to the devices that hold its experts.
 The number of rows depends on the data, but shapes must be static. A round of communication

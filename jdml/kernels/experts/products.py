@@ -1,8 +1,7 @@
 """Grouped matmuls: multiplies each group of consecutive rows with its own kernel.
 
-In a mixture of E experts, a group holds the tokens routed to one expert. A *place* is a row of the
-sorted and padded buffer. The sizes of the groups depend on the data. ``backends`` chooses
-between ``batched`` and the two implementations here:
+In a mixture of E experts, a group holds the tokens routed to one expert. The sizes of the groups
+depend on the data. ``backends`` chooses between ``batched`` and the two implementations here:
 
 - ``jax.lax.ragged_dot``, which is an instruction on TPUs, and a kernel of cuDNN on recent GPUs.
 - A loop over blocks of rows, each within one group. Groups are padded with zeros to whole blocks,

@@ -1,6 +1,6 @@
 """Dispatches tokens into a buffer and back, using gathers in both passes.
 
-Each row (token) has one *copy* per selected expert. A *place* is a slot of the buffer.
+Each row (token) has one *copy* per selected expert.
 
 A mixture of experts sorts tokens by expert, and later restores their order. JAX's gradient of a
 gather is a scatter-add. Here each place has at most one row and the inverse mapping is known, so

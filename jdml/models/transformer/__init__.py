@@ -1,5 +1,9 @@
 """A decoder-only transformer in Flax NNX, with its training loss and text generation.
 
+A *stack* is a group of layers with the same submodules and shapes. Their parameters are stacked
+along a leading dim, in the order of the model. Consecutive layers of one stack form a *run*, and a
+repeating pattern of runs is a *period*.
+
 Reading order: ``config`` (with ``variants`` and ``stacks``), ``decoder``, ``depth``, ``block``
 (with ``attention``, ``delta``, ``mlp``, ``experts``, ``layers``), ``generation``, ``objective``,
 ``parts``.

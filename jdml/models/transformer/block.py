@@ -1,9 +1,9 @@
 """A decoder layer: a sequence mixer and an MLP, each with norms and a residual connection.
 
-The *mixer* is attention or Gated DeltaNet: an ``nnx.Module`` that is constructed from ``(config,
-rngs, stack)`` and called like ``Attention``. A *stack* is a group of identically shaped layers. The
-mixer's ``init_state`` creates its decoding state, with a leading dim for the layers of the stack.
-Each call receives this state as ``cache`` and returns it updated.
+The *mixer* is attention or Gated DeltaNet: an ``nnx.Module`` that is constructed from
+``(config, rngs, stack)`` and called like ``Attention``. The mixer's ``init_state`` creates its
+decoding state, with a leading dim for the layers of the stack. Each call receives this state as
+``cache`` and returns it updated.
 """
 
 from collections.abc import Callable

@@ -1,9 +1,8 @@
 """Creates the layers of a decoder, and runs them with scans.
 
-A *stack* is a group of identically shaped layers whose parameters are stacked (``stacks.py``). A
-decoder with one stack is a single scan. Otherwise the layers form *periods*: repeating patterns of
-*runs*, which are consecutive layers of one stack. An outer scan over the repetitions of a period
-contains one scan per run, so that compilation time does not grow with depth.
+A decoder with one stack is a single scan. Otherwise the layers form periods (``stacks.py``). An
+outer scan over the repetitions of a period contains one scan per run, so that compilation time does
+not grow with depth.
 
 With KV sharing, the last layer of one stack (the *lender*) provides its keys and values to the
 layers of a later stack.

@@ -6,8 +6,8 @@ The functions are the embedding (``first``), one layer (``block``), and the head
     pipe = pipeline(*pipeline_parts(model), mesh, num_layers=model.config.num_layers, ...)
     params = pipe.arrange(nnx.to_pure_dict(nnx.state(model)))
 
-A *stack* is a group of identically shaped layers. It *lends* if later layers reuse the keys and
-values of its last layer. ``Balance`` holds the load-balancing losses of a mixture of experts.
+A stack *lends* if later layers reuse the keys and values of its last layer. ``Balance`` holds the
+load-balancing losses of a mixture of experts.
 """
 
 import functools

@@ -1,12 +1,10 @@
 """Groups a decoder's layers by shape, so that each group can be run with a scan.
 
-Layers with the same submodules and shapes form a *stack*: their parameters are stacked along a
-leading dim, in the order of the model. Windows and rotary angles may differ within a stack. The
-parameters of a decoder with one stack are ``layers/…``, and otherwise ``layers/NAME/…``.
+Windows and rotary angles may differ within a stack. The parameters of a decoder with one stack are
+``layers/…``, and otherwise ``layers/NAME/…``.
 
-Consecutive layers of one stack form a *run*, and a repeating pattern of runs is a *period*. For
-example, with sliding-window (w) and full (f) attention, in capitals where a layer reuses earlier
-keys and values::
+The example below has sliding-window (w) and full (f) attention. A capital marks a layer that reuses
+earlier keys and values::
 
     layers    w w w f   w w w f   W W W F
     stacks    w: 0 1 2 4 5 6     f: 3 7     W: 8 9 10     F: 11

@@ -1,4 +1,9 @@
-"""Dual methods: they maximize the dual objective, and the duality gap is their certificate."""
+"""Dual methods: they maximize the dual objective, and the duality gap is their certificate.
+
+*Shrinking* temporarily skips the samples whose dual variable stays at a bound; the others are
+*active*. A sample's *slope* is the absolute derivative of the dual objective along its dual
+variable, up to scaling. The largest slope among the updated samples measures convergence.
+"""
 
 from jdml.optimize.dual.gap import duality_gap as duality_gap
 from jdml.optimize.dual.newton import dual_newton as dual_newton

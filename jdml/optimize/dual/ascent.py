@@ -8,11 +8,7 @@ updates the dual variable ``β_i``, which is feasible for the loss without the s
 
 λ is the l2 strength, ``soft`` is soft thresholding, and κ is ``l1 / l2`` for an elastic net.
 Without an l1 penalty, w equals u. ``dual_step`` is a function of the loss. The code calls β
-``alpha``, and a the *margin*.
-
-With shrinking, samples whose dual variable stays at a bound are skipped in later passes. The
-*slope* of a sample is the absolute derivative of the dual objective along its variable, up to
-scaling; the largest slope among the updated samples measures convergence.
+``alpha``, and a the margin.
 
 GPUs use a separate loop with a fixed number of iterations and no branches (``_without_branches``).
 """

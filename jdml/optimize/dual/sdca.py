@@ -2,9 +2,7 @@
 
 Each of the n samples has a dual variable ``α_i`` and a weight ``s_i``. With the l2 strength λ, they
 determine ``u = (1/λn) Σ_i s_i α_i x_i``, from which the model's weights w follow. P is the primal
-objective and D the dual objective. *Shrinking* temporarily skips samples whose dual variable stays
-at a bound; the others are *active*. A sample's *slope* is the absolute derivative of D along its
-dual variable, up to scaling; the largest slope measures convergence.
+objective and D the dual objective.
 
 Matmuls with a sparse X are faster after its rows have been packed, but packing takes as long as
 several passes of coordinate ascent. On a CPU these methods therefore loop over the rows as they are

@@ -1,8 +1,7 @@
 """Frank-Wolfe method: each step minimizes a linear function over the constraint set.
 
-It needs no projection onto the set. f is the mean loss of a linear model, and the *margins* are its
-predictions ``X w``. A *certificate* is the convergence measure that ``solve`` compares with its
-tolerance.
+It needs no projection onto the set. f is the mean loss of a linear model, whose margins are
+``X w``.
 """
 
 import dataclasses

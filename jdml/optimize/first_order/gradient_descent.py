@@ -8,8 +8,7 @@ L is increased until the bound holds (backtracking), so that no constant of the 
 known. f is the mean loss and R the penalty. A smooth penalty may be part of f instead; the step
 then needs no proximal operator. A step costs one matmul with X and one with Xᵀ.
 
-P is the objective, f plus any separate penalty, and P* its minimum. A *certificate* is the
-convergence measure that ``solve`` compares with its tolerance.
+P is the objective, f plus any separate penalty, and P* its minimum.
 
 In the code, ``bound`` is L, ``with_penalty`` says whether the penalty is part of f, and ``add(a, t,
 b)`` is ``a + t b``. A ``Point`` holds parameters with their margins ``X w + b``.

@@ -1,9 +1,4 @@
-"""L-BFGS, with the search direction and the line search of Optax.
-
-The objective P is the mean loss of a linear model plus a penalty, and the *margins* are the
-predictions ``X w + b``; see ``jdml.optimize.Problem``. A *certificate* is the convergence measure
-that ``solve`` compares with its tolerance.
-"""
+"""L-BFGS, with the search direction and the line search of Optax."""
 
 import dataclasses
 

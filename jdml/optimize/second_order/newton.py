@@ -1,9 +1,4 @@
-"""Newton's method, with conjugate gradients or a Cholesky factorization for the linear system.
-
-The objective P is the mean loss of a linear model plus a penalty, and the *margins* are the
-predictions ``X w + b``; see ``jdml.optimize.Problem``. A *certificate* is the convergence measure
-that ``solve`` compares with its tolerance.
-"""
+"""Newton's method, with conjugate gradients or a Cholesky factorization for the linear system."""
 
 import dataclasses
 from typing import NamedTuple

@@ -1,6 +1,6 @@
 """Mini-batches, their gradients, and curvature bounds for the stochastic methods.
 
-The *margins* are a linear model's predictions ``X w + b``, and ``s_i`` are the sample weights.
+``s_i`` are the sample weights.
 """
 
 from typing import Any, NamedTuple

@@ -1,9 +1,4 @@
-"""Randomized coordinate descent on the columns of X, or on its Gram matrix for squared losses.
-
-The objective P is the mean loss of a linear model plus a penalty R, and the *margins* are the
-predictions ``X w + b``; see ``jdml.optimize.Problem``. A *certificate* is the convergence measure
-that ``solve`` compares with its tolerance.
-"""
+"""Randomized coordinate descent on the columns of X, or on its Gram matrix for squared losses."""
 
 import dataclasses
 import functools

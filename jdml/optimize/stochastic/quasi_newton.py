@@ -1,9 +1,4 @@
-"""Stochastic quasi-Newton method: SGD preconditioned by an L-BFGS approximation.
-
-The objective P is the mean loss of a linear model plus a penalty, and the *margins* are the
-predictions ``X w + b``; see ``jdml.optimize.Problem``. A *certificate* is the convergence measure
-that ``solve`` compares with its tolerance.
-"""
+"""Stochastic quasi-Newton method: SGD preconditioned by an L-BFGS approximation."""
 
 import dataclasses
 import math

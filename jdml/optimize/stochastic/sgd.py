@@ -1,8 +1,4 @@
-"""Stochastic gradient descent with any Optax optimizer.
-
-The objective P is the mean loss of a linear model plus a penalty. A *certificate* is the
-convergence measure that ``solve`` compares with its tolerance.
-"""
+"""Stochastic gradient descent with any Optax optimizer."""
 
 import dataclasses
 from typing import Any, NamedTuple

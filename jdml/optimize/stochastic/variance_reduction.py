@@ -1,9 +1,7 @@
 """Variance reduction, from a table of past gradients (SAGA) or from a snapshot (SVRG).
 
-The objective P is the mean loss of a linear model plus a penalty R, and the *margins* are the
-predictions ``X w + b``; see ``jdml.optimize.Problem``. A *certificate* is the convergence measure
-that ``solve`` compares with its tolerance. *Slopes* are derivatives of the loss with respect to the
-margins. To *pull* them is to multiply by Xᵀ, which gives a gradient of the parameters.
+*Slopes* are derivatives of the loss with respect to the margins. To *pull* them is to multiply by
+Xᵀ, which gives a gradient of the parameters.
 """
 
 import dataclasses

@@ -5,8 +5,8 @@ bytes, their keys and values take B bytes and their queries Q bytes. The gradien
 values are f32 and take G = 4 B / w bytes. The traffic over each mesh axis is:
 
 - ``stage``, of size S: a message has ``b s embed w`` bytes, or ``b s`` encoded tokens. The figures
-  are for the stage that sends the most. At the end, the gradients of the embedding and the head
-  (the *tables*) are summed over the stages: in f32, or encoded in ⌈log₂ S⌉ permutations.
+  are for the stage that sends the most. At the end, the gradients of the tables are summed over the
+  stages: in f32, or encoded in ⌈log₂ S⌉ permutations.
 - ``seq``, of size K, per layer: ``ring`` and ``gather`` attention send (K - 1) B in the forward and
   (K - 1) (B + G) in the backward pass. ``ulysses`` sends (K - 1) / K of 2 Q + B' in the forward
   pass, and of 2 Q + 2 B' plus one f32 per query and head in the backward pass, where B' is B with

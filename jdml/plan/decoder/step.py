@@ -1,7 +1,7 @@
 """The per-chip sizes of a decoder's training step, shared by the planner's cost formulas.
 
-``ChipStep`` derives the counts on one chip from a model, a batch and a mesh layout. It also
-mirrors the model's choices of how to gather the embedding and the output head (the *tables*).
+``ChipStep`` derives the counts on one chip from a model, a batch and a mesh layout. It also mirrors
+the model's choices of how to gather the tables.
 """
 
 import math

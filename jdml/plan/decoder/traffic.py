@@ -8,8 +8,7 @@ compute dtype of w bytes:
   Attention weights are gathered twice for the backward pass, which needs them in two layouts. The
   same holds over ``expert``, for all weights but the experts (``weight_axes``).
 - For a large embedding, only the required rows are sent (``jdml.models.lookup``). A large head is
-  gathered in chunks, in both passes (``jdml.models.head``). Smaller embeddings and heads (*tables*)
-  are gathered once.
+  gathered in chunks, in both passes (``jdml.models.head``). Smaller tables are gathered once.
 - Gradients are reduce-scattered. If ``fsdp`` covers more than one dim of a two-dimensional torus,
   they are all-reduced and each chip keeps its shard, which sends twice the bytes. On up to
   ``MAX_RING_CHIPS`` chips the gradients of a layer instead go around a ring that overlaps with the

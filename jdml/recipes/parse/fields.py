@@ -1,6 +1,6 @@
 """Inspects the type hints of option dataclasses, for validation, parsing and ``--help``.
 
-``hint`` is a field's type hint. A *group* is a field that is itself a dataclass of options.
+``hint`` is a field's type hint.
 """
 
 import dataclasses

@@ -1,7 +1,6 @@
 """Merges the options of a command line and of config files, and creates their dataclass.
 
-A *group* is a nested dataclass of options, and a ``Key`` is an option's path, such as
-``("schedule", "peak")``.
+A ``Key`` is an option's path, such as ``("schedule", "peak")``.
 """
 
 from typing import Any, NamedTuple

@@ -42,7 +42,7 @@ CLIP_NORM = 0.1
 
 PASSES = 10
 FEWEST_STEPS = 30
-"""Passes, batch, rate and clipping norm were chosen with ``benchmarks.private_loss``."""
+"""``benchmarks.private_training.private_loss`` chose the passes, batch, rate and clipping norm."""
 
 _LARGEST_BATCH = 4096
 _MICRO_BATCHES = 4  # in an expected batch, at least; those with only padding are skipped

@@ -1,8 +1,8 @@
 """Writes a model's weights to ``safetensors`` files, for ``jdml.export`` and ``Trainer.export``.
 
 By default, tensors are named after their paths in the model. With ``like=``, the file instead gets
-the names, layouts and dtypes of a *source*, usually the pretrained weights that were loaded, so
-that the source's library can read it. Every process must make the same calls.
+the names, layouts and dtypes of a source, usually the pretrained weights that were loaded, so that
+the source's library can read it. Every process must make the same calls.
 """
 
 import dataclasses

@@ -1,6 +1,6 @@
 """Chooses and checks the files next to exported weights, such as configuration and tokenizer.
 
-The *source* is the pretrained model given to ``export(like=...)``, whose configuration and
+The source here is the pretrained model given to ``export(like=...)``, whose configuration and
 tokenizer are copied into the export. All but ``find_destination`` run only in process 0.
 """
 

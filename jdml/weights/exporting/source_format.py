@@ -1,7 +1,7 @@
 """Converts a model's arrays back to the names, layouts and dtypes of a pretrained checkpoint.
 
-This implements ``export(like=source)``, the inverse of loading that *source*. Below, a
-*tensor* is an entry of the source or of the exported file, and an *array* is a leaf of the model.
+This implements ``export(like=source)``, the inverse of loading that source. Below, a *tensor* is an
+entry of the source or of the exported file, and an *array* is a leaf of the model.
 
 | the weight is | the export has |
 |---|---|

@@ -1,7 +1,6 @@
 """Opens a weight source, matches its tensors to a model, and reads this process's shards.
 
-``jdml.load`` and ``Trainer.load`` share this code. A *source* is a checkpoint, a set
-of ``safetensors`` files, or a tree of arrays. Creating a ``WeightLoader`` checks all names and
+``jdml.load`` and ``Trainer.load`` share this code. Creating a ``WeightLoader`` checks all names and
 shapes, and ``WeightLoader.read`` then reads the values.
 """
 

@@ -1,9 +1,9 @@
 """Matches the tensors of a weight source to the arrays of a model, without reading any values.
 
-A *source* is a checkpoint, a set of ``safetensors`` files, or a tree. Loading and exporting both
-use ``TensorMatch`` to apply the user's ``rename``, ``skip``, ``transpose`` and other options.
-All mismatches are reported in one error, which also proposes arguments that would fix them. In this
-module, ``old`` is a tensor's name in the source, and ``name`` is its name after renaming.
+Loading and exporting both use ``TensorMatch`` to apply the user's ``rename``, ``skip``,
+``transpose`` and other options. All mismatches are reported in one error, which also proposes
+arguments that would fix them. In this module, ``old`` is a tensor's name in the source, and
+``name`` is its name after renaming.
 """
 
 import dataclasses

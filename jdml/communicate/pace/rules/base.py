@@ -1,4 +1,4 @@
-"""The interface of a parameter server's rule: a *pace* (synchronization) and an *apply* (update).
+"""The interface of a parameter server's rule: a pace (synchronization) and an apply (update).
 
 A pace decides when a worker may read the parameters and when updates are applied. An apply computes
 the new parameters from updates. Both are frozen dataclasses without state: they get the server's

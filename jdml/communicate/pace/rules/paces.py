@@ -1,8 +1,8 @@
 """Synchronization policies of the parameter server: bounded staleness, backups, partial barrier.
 
-A policy, called a *pace*, decides when a worker may read the parameters and when pushed updates are
-applied. Pending updates are stored in ``book.held``. Each group of updates that is applied together
-creates a new *version* of the parameters.
+A pace decides when a worker may read the parameters and when pushed updates are applied. Pending
+updates are stored in ``book.held``. Each group of updates that is applied together creates a new
+version of the parameters.
 """
 
 import abc

@@ -7,9 +7,14 @@ Gradient accumulation, pipelining and the chunking of large arrays are built on 
     # After, for chunk k of n. Only the chunk's rows of the mask are generated.
     partial_k = (tanh(x[k::n] @ w) * bernoulli(key, 0.9, shape)[k::n]).sum()
 
-The *form* of an array says what a chunk holds of it: a slice (``x``), a partial reduction
-(``total``), or the full array (``w``). A *split* of an equation gives the forms of its operands and
-results, and a function that computes one chunk.
+The *form* of an array says what a chunk holds of it: a slice (``SplitDim``, like ``x``), a partial
+sum, maximum or minimum (``PartialReduction``, like ``total``), or the full array (None, like
+``w``). A *split* of an equation gives the forms of its operands and results, and a function that
+computes one chunk.
+
+Control flow forces some arrays to have the same form, such as a loop's carry before and after an
+iteration, or the results of two branches. Those arrays have the same *slot*, an index into a shared
+list of forms.
 
 The function is traced only once, on full arrays, so ``len(x)``, example indices and random bits
 keep their full-batch values. Only the order of summation changes. An equation without a rule, such

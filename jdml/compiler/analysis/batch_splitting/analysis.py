@@ -1,9 +1,7 @@
 """Chooses how to compute each equation of a jaxpr in chunks of the batch.
 
-The *form* of an array says what one chunk holds of it: a slice (``SplitDim``), a partial reduction
-(``PartialReduction``), or the full array (None). A *split* of an equation assigns forms to its
-operands and results. Much like shardings, split dims propagate from the inputs both forward and
-backward, to masks, indices, random bits or the initial state of an RNN::
+Much like shardings, split dims propagate from the inputs both forward and backward, to masks,
+indices, random bits or the initial state of an RNN::
 
     h = x @ w      # x is given as SplitDim(0), so h is SplitDim(0); w stays None
     y = h * mask   # y is SplitDim(0), and so is mask, by backward propagation

@@ -1,9 +1,6 @@
 """Splits the nested jaxprs (bodies) of a call, loop or branch into chunks of the batch.
 
-The *form* of an array says what one chunk holds of it: a slice (``SplitDim``), a partial reduction,
-or the full array (None). Control flow forces some arrays to have the same form, such as a loop's
-carry before and after an iteration, or the results of two branches. Callers express this by
-assigning those arrays the same *slot*, an index into a shared list of forms::
+Callers give the same slot to the arrays that must have the same form::
 
     # A loop body (w, carry) -> carry
     BodySlots(jaxpr, arguments=[0, 1], results=[1])

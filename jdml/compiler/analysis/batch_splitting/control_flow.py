@@ -8,9 +8,8 @@ Each rule splits the equation's bodies, and rebuilds the equation around them fo
 The chunks together give the original results. If a body needs the full batch, the rule raises
 ``CannotSplitError``, and the entire equation runs on full arrays.
 
-In all rules, ``forms`` lists what a chunk holds of each operand and then of each result: a slice
-(``SplitDim``), a partial reduction, or the full array (None). A *slot* is an index into that list.
-Body arguments and results that must have the same form share a slot.
+In all rules, ``forms`` lists the form of each operand and then of each result. A slot is an index
+into that list. Body arguments and results that must have the same form share a slot.
 """
 
 import collections

@@ -12,9 +12,6 @@ moves the clipping to an identity function of the weight, which does not depend 
 The gradient is unchanged, provided that the caller moves the deferred rule out of the loop over the
 chunks. If the nonlinear end also needs examples or cotangents, the call is not split.
 ``derivatives.split_with_derivatives`` calls this module and builds ``h``.
-
-A variable's *form* says what one chunk holds of it: a slice, a partial result such as a partial
-sum, or the full array (None).
 """
 
 from collections.abc import Callable, Sequence

@@ -9,8 +9,7 @@ Both passes are therefore traced on full arrays, split, and combined into a new 
 Values and reverse-mode gradients are preserved. If either pass cannot be traced or split,
 ``CannotSplitError`` is raised, and the call runs on full arrays.
 
-The *form* of an array says what a chunk holds of it: a slice, a partial reduction, or the full
-array (None). Arrays that the two passes share have one *slot* in a common list of forms.
+Arrays that the two passes share have one slot in a common list of forms.
 """
 
 from collections.abc import Callable, Sequence

@@ -1,7 +1,7 @@
 """Data types for computing a jaxpr in chunks of the batch, such as micro-batches.
 
-The *form* of an array says what one chunk holds of it, much as a sharding does for a device. For
-``total = (x @ w).sum()``, chunk k of n holds::
+A form is to a chunk what a sharding is to a device. For ``total = (x @ w).sum()``, chunk k of n
+holds::
 
     x       SplitDim(0)            the slice x[k::n]
     w       None                   the full array

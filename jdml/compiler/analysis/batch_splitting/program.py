@@ -1,9 +1,6 @@
 """Builds and runs the program that computes one chunk of the batch.
 
-The *form* of an array says what a chunk holds of it: a slice (``SplitDim``), a partial reduction,
-or the full array (None). The *split* of an equation computes its results in certain forms from
-operands in certain forms. A variable can be needed in several forms, so all values here are keyed
-by ``(variable, form)``.
+A variable can be needed in several forms, so all values here are keyed by ``(variable, form)``.
 """
 
 from collections.abc import Callable, Mapping, Sequence

@@ -9,7 +9,7 @@ A *part* is a micro-batch, or the shard of one worker. With K parts, and ``h = x
     h.sum() / len(x)  SUM,         K ** 0    the mean over the parts is the whole batch's mean
     h - h.mean(0)     an obstacle
 
-The second column is the *form*, and the third the *scale*. ``parts`` derives both for a jaxpr.
+The second column is the form, and the third the *scale*. ``parts`` derives both for a jaxpr.
 """
 
 import dataclasses

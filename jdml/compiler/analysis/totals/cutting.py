@@ -1,4 +1,4 @@
-"""Cuts a loss into the *terms* that each batch computes, and a formula for each result."""
+"""Cuts a loss into the terms that each batch computes, and a formula for each result."""
 
 import dataclasses
 import functools

@@ -1,4 +1,4 @@
-"""Computes a result from the *terms* of all batches, on a single device."""
+"""Computes a result from the terms of all batches, on a single device."""
 
 import dataclasses
 import functools

@@ -1,7 +1,6 @@
 """Estimates the activation memory of a traced loss at each level of rematerialization.
 
-*Residuals* are saved for the backward pass. A *block*, typically a layer, can get a checkpoint
-whose policy keeps only some of them. The blocks of a *group* get their checkpoints together.
+A block can get a checkpoint whose policy keeps only some of its residuals.
 
 For example, take 4 layers with 100 MB of residuals and a 10 MB input each. At fraction 0.5, a chip
 stores 2 × 100 + 2 × 10 MB, and needs 100 MB more while it recomputes a layer. The workspace of

@@ -1,10 +1,9 @@
 """Finds what each remat policy keeps and recomputes in a traced loss, independently of the mesh.
 
-*Residuals* are the arrays that the forward pass saves for the backward pass. A *block* is a range
-of equations, typically one layer, that ``remat_blocks`` can wrap in ``jax.checkpoint``. A *group*
-is one block, or all blocks in a scan's body. The ``remat_fraction`` of the blocks gets one policy,
-and the others get a second one or no checkpoint. Besides a block's inputs, the policy ``"full"``
-keeps nothing, ``"attention"`` the results of fused attention, and ``"dots"`` also those of matmuls.
+``remat_blocks`` can wrap each block in ``jax.checkpoint``. The ``remat_fraction`` of the blocks
+gets one policy, and the others get a second one or no checkpoint. Besides a block's inputs, the
+policy ``"full"`` keeps nothing, ``"attention"`` the results of fused attention, and ``"dots"`` also
+those of matmuls.
 """
 
 import copy

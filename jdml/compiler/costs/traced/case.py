@@ -4,7 +4,7 @@
 and predicts time and memory for any mesh layout from that trace. ``analysis`` caches the results
 that all meshes share. The cost formulas are in ``step``, and in ``stages`` for pipelines.
 
-A *block* is a repeated layer that can be recomputed. The *remat fraction* says how many are.
+The *remat fraction* says how many of the blocks are recomputed.
 """
 
 import collections

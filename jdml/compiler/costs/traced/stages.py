@@ -4,8 +4,8 @@ The pipelined layers are the repeated layers that :func:`jdml.rewrite.pipeline_l
 stage stores the weights outside these layers, such as the embedding and the head. The predicted
 costs are for a worst-case stage that also runs all computation outside the layers.
 
-A stage runs one or more *segments* of consecutive layers, all padded to the longest. *Ticks* are
-the schedule's time steps. A stage's buffers have one *slot* for each value that is in flight.
+A stage runs one or more segments, all padded to the longest. A stage's buffers have one *slot* for
+each value that is in flight.
 """
 
 import dataclasses

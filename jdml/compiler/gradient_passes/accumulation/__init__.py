@@ -29,6 +29,9 @@ out of it.
 All results are preserved up to the order of summation. If examples mix inside the model, as in
 BatchNorm, the split would save little memory. It is then reported as not exact.
 
+``jdml.compiler.analysis.batch_splitting`` defines the form of an array and the split of an
+equation. Its chunks are the micro-batches here.
+
 Reading order: ``flow`` analyzes the trace, ``split`` splits it, and ``loops`` runs it. ``search``
 is the entry point, and tries ``hoisting`` (with ``regions``) if a scan or checkpoint is in the way.
 ``averaging_differences`` finds the results that a separate loss for each part would change.

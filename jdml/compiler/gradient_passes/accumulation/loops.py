@@ -7,7 +7,7 @@ A ``LossSplit`` has up to two passes over the micro-batches, and runs like this:
         scan the body over the micro-batches
     run the epilogue once
 
-The *form* of a body's output says how the micro-batches are combined. Per-example outputs
+The form of a body's output says how the micro-batches are combined. Per-example outputs
 (``SplitDim``) are reassembled in their original order, partial reductions such as gradients are
 accumulated in the scan's carry, and the rest (None) are equal for all micro-batches.
 """

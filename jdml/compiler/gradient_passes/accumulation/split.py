@@ -1,17 +1,14 @@
 """Decides which equations of a loss run in a loop over the micro-batches, and which run once.
 
-A *pass* consists of a *prologue*, which runs once, and a *body*, which runs per micro-batch. The
-*epilogue* runs once at the end. Most losses need one pass. The gradient of ``sqrt(losses(w,
-x).sum())`` needs two, because it depends on the completed sum::
+A *pass* consists of a prologue and a body. The epilogue runs once, after all passes. Most losses
+need one pass. The gradient of ``sqrt(losses(w, x).sum())`` needs two, because it depends on the
+completed sum::
 
     pass 1, body:       total += losses(w, x_k).sum()
     pass 2, prologue:   scale = 0.5 / sqrt(total)
     pass 2, body:       dw += gradient of scale * losses(w, x_k).sum()
 
-An *activation* is a variable that depends on both the weights and the batch. A variable's *form*
-says what one micro-batch holds of it: a slice (``SplitDim``), a partial result such as a partial
-sum (``PartialReduction``), or the full array (None). An equation's *split* describes how to compute
-it per micro-batch.
+An *activation* is a variable that depends on both the weights and the batch.
 
 These decisions affect memory and time, but not values. A body only splits the equations for which
 ``jdml.compiler.analysis.batch_splitting`` found a valid split, and everything else runs as it was

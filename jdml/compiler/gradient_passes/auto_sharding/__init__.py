@@ -7,12 +7,13 @@ picks cheap collectives.
 Terms used in this package:
 
 - A *dimension group* is a set of array dimensions that must be sharded together, such as the hidden
-  dimension in both kernels of an MLP and in the activation between them.
+  dimension in both kernels of an MLP and in the activation between them. A ``DimId`` identifies it.
 - A *contraction* is a matmul, a convolution or an embedding lookup.
 - A *batch axis* is a mesh axis that shards the batch (``data``, ``fsdp``, ``expert``). A *model
   axis* shards weights but not the batch (tensor parallelism).
-- A *layout* maps each batch axis to the dimension group that it shards. An array has a *default
-  layout* between operations, and a *compute layout* while a contraction runs.
+- A *layout* maps each batch axis to the dimension group that it shards, so an empty layout is
+  replicated over those axes. An array has a *default layout* between operations, and a *compute
+  layout* while a contraction runs.
 
 Reading order:
 

@@ -14,11 +14,6 @@ table[ids]`` becomes::
 
     rows = constrain(table, P(None, "fsdp"))[constrain(constrain(ids, P("fsdp")), P(None))]
     rows = constrain(constrain(rows, P(None, "fsdp")), P("fsdp", None))
-
-A *contraction* is a matmul, a convolution or an embedding lookup. An array's *default layout* is
-its sharding between contractions, and its *compute layout* is its sharding during one. A *dimension
-group* is a set of array dimensions that must be sharded together. A layout maps each batch axis of
-the mesh to the dimension group that it shards, so an empty layout is replicated over those axes.
 """
 
 import functools

@@ -1,9 +1,8 @@
 """Cost model: the bytes that a device sends to reshard one operand or result of a contraction.
 
-``partitioning`` uses it to compare ways of sharding a contraction (a matmul, a convolution or an
-embedding lookup) over the mesh axes that shard the batch. Each operand is resharded from its
-*default layout*, which it has between operations, to the contraction's *compute layout*, and its
-gradient is resharded back. For a mesh axis of n devices and an array of x bytes:
+``partitioning`` uses it to compare ways of sharding a contraction over the batch axes. Each operand
+is resharded from its default layout to the contraction's compute layout, and its gradient is
+resharded back. For a mesh axis of n devices and an array of x bytes:
 
 ==============  ======================  =================  =================
 default layout  compute layout          array              gradient

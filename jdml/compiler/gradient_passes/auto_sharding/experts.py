@@ -1,7 +1,6 @@
 """Finds the experts of a mixture of experts in a dataflow graph.
 
-The experts are a *dimension group* (a set of array dims that must be sharded together) that occurs
-in weights. A model can use it in two ways::
+The experts are a dimension group that occurs in weights. A model can use it in two ways::
 
     ragged_dot(rows, kernels, sizes)              # grouped: each row selects one of the kernels
     einsum("ecd,edh->ech", buffers, kernels)      # batched: each expert has a buffer of rows

@@ -1,9 +1,7 @@
 """Chooses how to shard each matmul, convolution and embedding lookup to minimize communication.
 
-These operations are called *contractions*. For each one, the search picks a *compute layout*, which
-maps each mesh axis that shards the batch to a *dimension group* (a set of array dimensions that
-must be sharded together). ``activations`` turns the result into sharding constraints. All other
-operations, including unknown primitives, are left to XLA.
+For each contraction, the search picks a compute layout. ``activations`` turns the result into
+sharding constraints. All other operations, including unknown primitives, are left to XLA.
 
 Take ``tanh(x @ up) @ down`` on ``fsdp=8``, where each kernel has 64 MB and is stored sharded along
 its hidden dimension. ``x`` and the result have ``a`` MB each, and the hidden activations ``4a``. By

@@ -1,15 +1,12 @@
 """Derives the default sharding of every array in a traced step from the specs of its weights.
 
-The analysis works on *dimension groups*: sets of array dimensions that must be sharded together,
-identified by a ``DimId``. It distinguishes two kinds of mesh axes:
+The analysis works on dimension groups, and treats the two kinds of mesh axes differently:
 
-- A *model axis* (tensor parallelism) shards the same group, such as the attention heads, in weights
-  and activations.
-- A *batch axis* shards the batch dimension of activations. Under FSDP it also shards some dimension
+- A model axis shards the same group, such as the attention heads, in weights and activations.
+- A batch axis shards the batch dimension of activations. Under FSDP it also shards some dimension
   of each weight.
 
-Only batch axes ever require resharding, so a *layout* (:data:`BatchAxisLayout`) lists only them. An
-array's *default layout* is the layout that it has between operations.
+Only batch axes ever require resharding, so a layout (:data:`BatchAxisLayout`) lists only them.
 
 For example, take ``h = x @ w`` with ``w`` stored as ``P("fsdp", "model")``. The default layout is
 ``{"fsdp": batch}`` for ``h``, whose spec is ``P("fsdp", "model")``, and ``{"fsdp": input

@@ -5,9 +5,7 @@ send. :func:`find_loss_collectives` lists what the compiled program really sends
 :func:`describe_replicated_work` reports matmuls that several devices compute redundantly.
 ``ActivationSharder.check`` uses them for warnings, and ``explain_specs`` for its report.
 
-A *contraction* is a matmul, a convolution or an embedding lookup. *Batch axes* are the mesh axes
-that shard the batch, *model axes* shard weights but not the batch (tensor parallelism), and ``seq``
-shards the positions of each example.
+The mesh axis ``seq`` shards the positions of each example.
 """
 
 import math

@@ -1,10 +1,9 @@
 """Chooses a ``PartitionSpec`` for each weight: tensor parallelism over ``model``, then FSDP.
 
-This is the search behind ``infer_specs``. It works on *dimension groups*: sets of array dimensions
-that must be sharded together, identified by a ``DimId``. Sharding a group over ``model`` partitions
-all weights and *contractions* (matmuls, convolutions, embedding lookups) that have it. In each such
-contraction, the one array without the group must be all-reduced: the result in the forward pass, or
-an operand's gradient in the backward pass. These collectives are called *exchanges* below.
+This is the search behind ``infer_specs``. Sharding a dimension group over ``model`` partitions all
+weights and contractions that have it. In each such contraction, the one array without the group
+must be all-reduced: the result in the forward pass, or an operand's gradient in the backward pass.
+These collectives are called *exchanges* below.
 
 The search greedily picks the groups that partition the most work per byte sent. This finds
 Megatron's column- and row-parallel pairs (Shoeybi et al., 2019), whose all-reduced arrays are the

@@ -13,9 +13,13 @@ gradient can be applied to the partial gradients (*partials*) instead::
         partials += stack([x[k].T @ dy[k] for k in devices])
     dw = partials.sum(0)
 
-Each device thus accumulates locally over micro-batches, pipeline stages, scan iterations and the
-uses of a tied weight. The single reduction is exact, is quantized by FSDP's codec, or is left to
-the distributed training method in the Optax chain.
+The partials of an array ``x`` thus have the shape ``[n, *x.shape]``, with one partial sum per
+device, and ``partials.sum(0) == x``. A *source* is a sum across devices, such as the matmul for a
+weight gradient, that can be computed as partials directly.
+
+Each device accumulates locally over micro-batches, pipeline stages, scan iterations and the uses of
+a tied weight. The single reduction is exact, is quantized by FSDP's codec, or is left to the
+distributed training method in the Optax chain.
 
 The passes rewrite a jaxpr after differentiation and rely only on linearity, so they preserve values
 up to rounding. Partials are reduced before any nonlinear or unknown operation. That, or a wrong

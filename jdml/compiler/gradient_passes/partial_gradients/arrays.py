@@ -1,9 +1,8 @@
 """Creates, constrains and reduces arrays of per-device partial sums.
 
-An unreduced array ``x``, usually a gradient, is stored as *partials* of shape ``[n, *x.shape]``
-with ``partials.sum(0) == x``. The leading dim is sharded over the mesh axes ``axes``, which have n
-devices in total. Inside a ``shard_map`` over these axes, a device sees only its local partial sum,
-so the leading dim has size 1.
+The leading dim of the partials is sharded over the mesh axes ``axes``, which have n devices in
+total. Inside a ``shard_map`` over these axes, a device sees only its local partial sum, so the
+leading dim has size 1.
 """
 
 import jax

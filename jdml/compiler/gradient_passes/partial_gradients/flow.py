@@ -1,8 +1,7 @@
 """Decides where per-device partial sums are reduced, so as to minimize communication.
 
-A *source* is a sum across devices, such as a weight gradient, that can instead be left as one
-partial sum per device (*partials*). This analysis follows the sources through linear operations,
-and moves the reduction to a later array if that sends fewer bytes::
+This analysis follows the sources through linear operations, and moves the reduction to a later
+array if that sends fewer bytes::
 
     a = x1.T @ dy1   # source: stays unreduced
     b = x2.T @ dy2   # source: stays unreduced

@@ -1,8 +1,7 @@
 """Compiler passes that postpone the all-reduce of gradients until after loops.
 
-A gradient is represented by its *partials*: an array ``[n, *w.shape]`` with one partial sum per
-device. A training step traces each micro-batch or pipeline stage separately. Shardings are known
-only in that inner trace, and the loop is visible only in the outer trace, so there are two steps::
+A training step traces each micro-batch or pipeline stage separately. Shardings are known only in
+that inner trace, and the loop is visible only in the outer trace, so there are two steps::
 
     # Original: XLA all-reduces in every iteration.
     for x in micro_batches: dw += gradient(x)
@@ -19,7 +18,7 @@ it is.
 
 Each pass works on the traced function's dataflow graph:
 
-1. It finds the *sources*, the sums that can be computed as partials directly.
+1. It finds the sources.
 2. A ``LinearFlow`` follows them through linear operations, which can run on partials.
 3. A ``ReductionPlan`` says which arrays stay partials, and where they are summed.
 4. ``PartialGradientRewriter`` evaluates the graph according to that plan.

@@ -1,8 +1,7 @@
 """Retraces a jaxpr so that selected arrays are computed as per-device partial sums.
 
-The *partials* of an array have an extra leading dim, which is sharded over some mesh axes and sums
-to the array. A ``ReductionPlan`` lists the arrays to compute in this way. They start at *sources*,
-such as the matmul for a weight gradient, and linear operations are vmapped over them::
+A ``ReductionPlan`` lists the arrays to compute as partials. They start at the sources, and linear
+operations are vmapped over them::
 
     # Before: two all-reduces.
     g = x1.T @ dy1 + x2.T @ dy2

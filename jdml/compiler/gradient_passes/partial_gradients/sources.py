@@ -1,8 +1,8 @@
 """Finds the operations that sum over the batch, and computes them without their all-reduce.
 
 If the batch is sharded over n devices, the gradient of a kernel, a bias or an embedding table is a
-sum across devices. A *source* replaces such an operation by one that returns *partials*: one local
-sum per device, stacked along a new leading dim. For a bias gradient::
+sum across devices. This module replaces such a source by an operation that returns partials. For a
+bias gradient::
 
     db = dy.sum(0)                               # Before: [d], needs an all-reduce.
     partials = dy.reshape(n, b // n, d).sum(1)   # After: [n, d], needs no communication.

@@ -18,6 +18,8 @@ unused.
 training step rewrites its jaxpr after differentiation. By then custom derivatives are plain
 matmuls, and the analyses of layers, example mixing and activations have seen the unmodified model.
 
+A *mark* is an identity primitive with which ``quantize_fsdp`` tags each weight and its gradient.
+
 Reading order:
 
 1. ``marks``: tags weights so that the step can find them and their codec.

@@ -3,8 +3,8 @@
 The quantized FSDP pass must know which dim to gather or scatter, even after a weight is cast,
 transposed or reshaped. A *layout* lists the mesh axes that shard each dim. For example, if ``w``
 has the layout ``(("fsdp",), ())``, then ``w.T.astype(bfloat16)`` has ``((), ("fsdp",))``. Tracking
-starts at the *marks* with which ``quantize_fsdp`` tags weights and gradients, and stops at any
-primitive that is not elementwise, a rearrangement or an annotation.
+starts at the marks, and stops at any primitive that is not elementwise, a rearrangement or an
+annotation.
 
 The dimension groups that ``ShardingEstimate`` relies on are not enough here: the square kernels of
 an attention layer have the same two groups, and FSDP may shard either. A wrong layout would cause

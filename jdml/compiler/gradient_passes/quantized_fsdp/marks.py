@@ -1,6 +1,6 @@
 """An identity primitive that tags weights and their gradients for quantized FSDP.
 
-``quantize_fsdp`` applies this *mark* to each weight of a loss, and the transpose rule puts the same
+``quantize_fsdp`` applies this mark to each weight of a loss, and the transpose rule puts the same
 mark on the weight's gradient. After differentiation, the training step uses the marks to find both
 arrays and their codec in its jaxpr. It then removes the marks and inserts quantized collectives.
 """

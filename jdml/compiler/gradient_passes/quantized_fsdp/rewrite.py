@@ -1,7 +1,7 @@
 """Inserts quantized FSDP collectives into a differentiated jaxpr.
 
-The training step runs this pass on a loss whose weights ``quantize_fsdp`` has tagged with identity
-primitives (*marks*). It retraces the jaxpr twice:
+The training step runs this pass on a loss whose weights ``quantize_fsdp`` has tagged with marks. It
+retraces the jaxpr twice:
 
 1. Each weight gradient is kept as per-device partial gradients, which a quantized reduce-scatter
    then sums.

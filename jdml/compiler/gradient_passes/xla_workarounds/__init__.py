@@ -27,6 +27,12 @@ The result is mathematically unchanged. Other operations, and matmuls with shard
 safe, are left to XLA. A spatially sharded convolution stays sharded, whatever its size, window and
 padding, and the devices exchange only the rows at their edges (``halos``).
 
+Terms used in this package:
+
+- A *layout* lists the mesh axes that shard each dim of an array.
+- A *partitioning* lists the mesh axes that shard each einsum index of a matmul or convolution.
+- The *rows* are the elements of a sharded dim along which a window slides or data moves.
+
 ``rewrite`` is the pass over a jaxpr. ``sharding_estimate`` predicts the shardings, ``contractions``
 decides which are safe, and ``manual_ops`` builds the replacements. ``tests/one_device/sweep.py``
 searches for shardings that give wrong results.

@@ -1,10 +1,9 @@
 """Describes a matmul or convolution as an einsum, and chooses how to partition it over a mesh.
 
 XLA partitions some convolutions incorrectly, and some matmuls with needless communication, so jdml
-runs them in a ``shard_map``. That requires a *partitioning*, which assigns mesh axes to the
-einsum's indices. For ``bi,io->bo``, the partitioning ``{b: ("data",), i: ("model",)}`` lets each
-device multiply its shards, and the results must then be summed over ``"model"``. A *layout* lists
-the mesh axes that shard each dim of an array.
+runs them in a ``shard_map``. That requires a partitioning. For ``bi,io->bo``, the partitioning
+``{b: ("data",), i: ("model",)}`` lets each device multiply its shards, and the results must then be
+summed over ``"model"``.
 """
 
 import collections

@@ -1,7 +1,7 @@
 """Lets each device slide a window, as of a convolution or of pooling, over its own shard of a dim.
 
-The elements of that dim are called *rows*. Near the ends of a shard, a window also reads rows of
-other shards, the *halos*. A window of 3 rows with a stride of 2 and no padding, on two devices::
+Near the ends of a shard, a window also reads rows of other shards, the *halos*. A window of 3 rows
+with a stride of 2 and no padding, on two devices::
 
     input     0 1 2 3 4 | 5 6 7 8 ·      9 rows, padded to two shards of 5
     output    0   1     | 2   3          4 rows

@@ -1,9 +1,7 @@
 """Runs individual operations in a ``shard_map``, to bypass bugs in XLA's automatic partitioner.
 
 Each ``*_on_shards`` function takes a jaxpr equation and returns an equivalent function of its
-operands, in which every device computes on its local shards. A *layout* lists the mesh axes that
-shard each dim of an array. A *partitioning* lists the mesh axes that shard each einsum index of a
-matmul or convolution.
+operands, in which every device computes on its local shards.
 """
 
 import functools

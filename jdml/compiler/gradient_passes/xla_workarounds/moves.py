@@ -1,7 +1,7 @@
 """Lists the ways of moving data along a sharded dim that XLA partitions correctly.
 
-The elements of that dim are called *rows*. ``tests/one_device/sweep.py`` compares each operation
-with NumPy on 2 to 16 shards. XLA gets what that sweep shows to be right:
+``tests/one_device/sweep.py`` compares each operation with NumPy on 2 to 16 shards. XLA gets what
+that sweep shows to be right:
 
 ========================================  ==========================================================
 operation                                 is left to XLA if

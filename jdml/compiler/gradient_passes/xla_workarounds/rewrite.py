@@ -1,13 +1,13 @@
 """Replaces the equations that XLA may partition incorrectly, or that ``vmap`` cannot handle.
 
 Training and evaluation steps run this pass after differentiation, so it also covers the backward
-pass. It predicts each array's *layout* (the mesh axes that shard each dim). It then wraps affected
-matmuls, convolutions, pooling gradients, FFTs, Pallas kernels and ``top_k`` calls in a
-``shard_map``, and adds sharding constraints to batched gathers and scatters, and to operations that
-move rows. Other equations are left unchanged. The package docstring lists the XLA bugs.
+pass. It predicts each array's layout. It then wraps affected matmuls, convolutions, pooling
+gradients, FFTs, Pallas kernels and ``top_k`` calls in a ``shard_map``, and adds sharding
+constraints to batched gathers and scatters, and to operations that move rows. Other equations are
+left unchanged. The package docstring lists the XLA bugs.
 
-A step may also run under a ``vmap`` over *workers*, which are model replicas along a mesh axis.
-Operations without a usable batching rule are then wrapped to run separately on each worker.
+A step may also run under a ``vmap`` over workers. Operations without a usable batching rule are
+then wrapped to run separately on each worker.
 """
 
 import collections

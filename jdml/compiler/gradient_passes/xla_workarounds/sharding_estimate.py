@@ -1,13 +1,12 @@
 """Predicts at trace time how XLA's sharding propagation will shard each array.
 
 With Auto mesh axes, shardings are only known after compilation, but the XLA workarounds and the
-gradient communication passes need them earlier. The prediction is a *layout*: the mesh axes that
-shard each dim. For example, with the batch sharded over ``"data"`` and ``w: P(None, "model")``, the
-layout of ``x @ w`` is ``(("data",), ("model",))``.
+gradient communication passes need them earlier. The prediction is a layout. For example, with the
+batch sharded over ``"data"`` and ``w: P(None, "model")``, the layout of ``x @ w`` is
+``(("data",), ("model",))``.
 
-The estimate relies on the graph's *dimension groups*, which are sets of dims that must be sharded
-together. A dim about which nothing is known, as after an unknown primitive, is predicted to be
-unsharded.
+The estimate relies on the graph's dimension groups (``jdml.compiler.analysis.graph``). A dim about
+which nothing is known, as after an unknown primitive, is predicted to be unsharded.
 """
 
 import collections

@@ -10,6 +10,15 @@
 Outputs and gradients are preserved up to rounding, even for queries whose keys are all masked.
 Attention that cannot be proved equivalent is left unchanged and reported with the reason.
 
+Terms used in this package:
+
+- An integer *label* identifies a dim of the scores. It is the index of that dim in the result of
+  ``q @ k.T``.
+- The *fill value* is the large negative number that masks a logit.
+- The *sources* of a mask are the small arrays that it is built from, such as positions, padding or
+  segment ids.
+- A *chunk* of a constant array is a range of its indices along one dim.
+
 Reading order:
 
 1. ``fuse`` has the public functions, and ``fusion_pass`` walks the jaxpr.

@@ -1,7 +1,7 @@
 """Computes a few columns of a constant array without computing the others.
 
-A causal mask for a million positions would take a terabyte. To get a *chunk* of it, which is a
-range of indices along one dim, this module moves the slice to the leaves of its expression graph::
+A causal mask for a million positions would take a terabyte. To get a chunk of it, this module moves
+the slice to the leaves of its expression graph::
 
     (rows[:, None] >= columns[None, :])[:, 8:16]   ->   rows[:, None] >= columns[None, 8:16]
 

@@ -1,10 +1,10 @@
 """Evaluates the input-independent arrays of a jaxpr, such as a causal mask, at trace time.
 
-The attention fusion pass needs a few facts about such arrays, for example that ``where(tril(ones),
-0, -1e9)`` contains only 0 and -1e9. The arrays can be huge, so this module compiles an array's
-expression graph (a ``SymbolicArray``) together with a reduction, and runs it on one *chunk* of
-columns at a time. If ``diagonals`` proves that each diagonal has a single value, it reads only
-enough chunks to meet every diagonal: two for a square mask of any size.
+The attention fusion pass needs a few facts about such arrays, for example that
+``where(tril(ones), 0, -1e9)`` contains only 0 and -1e9. The arrays can be huge, so this module
+compiles an array's expression graph (a ``SymbolicArray``) together with a reduction, and runs it on
+one chunk of columns at a time. If ``diagonals`` proves that each diagonal has a single value, it
+reads only enough chunks to meet every diagonal: two for a square mask of any size.
 """
 
 import dataclasses

@@ -1,8 +1,8 @@
 """Tracks the dims of attention's arrays through transposes and reshapes.
 
 Models order and merge their batch, head and sequence dims in many ways. To identify them, the
-fusion pass gives each dim of ``q @ k.T`` an integer *label*, which is its index in that result.
-Dims of size 1 get no label. Any other array is described by the labels in each of its dims::
+fusion pass gives each dim of ``q @ k.T`` a label. Dims of size 1 get no label. Any other array is
+described by the labels in each of its dims::
 
     [batch, heads, queries, keys]   ->  ((0,), (1,), (2,), (3,))
     [batch * heads, keys, queries]  ->  ((0, 1), (3,), (2,))

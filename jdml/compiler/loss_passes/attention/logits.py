@@ -5,8 +5,8 @@ scores / 8, -1e9))`` yields the scale 1/8 and the condition ``m``. The result mu
 batch. Anything else, such as dropout, raises ``CannotFuseError``, and the fusion pass leaves that
 attention unchanged.
 
-The *fill value* is the large negative number that masks a logit. Its exact value is irrelevant if a
-query has at least one visible key. For a *fully masked* query, the output depends on the details:
+The exact fill value is irrelevant if a query has at least one visible key. For a *fully masked*
+query, the output depends on the details:
 
 - ``where`` with one finite fill value gives the mean of all values, and with -inf it gives NaN.
 - An additive mask preserves the gradient of the logits, and their values up to rounding.

@@ -1,9 +1,9 @@
 """Expression trees that recompute an attention mask from the small arrays it was built from.
 
 A model may build a dense [queries, keys] mask from positions and a padding vector. Fused attention
-receives only such *source* arrays, and evaluates a ``MaskExpression`` to get the mask for all
-queries or for one block of them. ``MaskExpressionBuilder`` derives the expression from a
-``MaskView``, the fusion pass's record of how the model computed the mask.
+receives only such sources, and evaluates a ``MaskExpression`` to get the mask for all queries or
+for one block of them. ``MaskExpressionBuilder`` derives the expression from a ``MaskView``, the
+fusion pass's record of how the model computed the mask.
 
 An expression refers to its sources by index and holds no arrays. Identical layers therefore have
 equal expressions, and share one traced and compiled function.

@@ -6,10 +6,10 @@ one array. :func:`split_condition` undoes this::
     (1 - (causal & is_real)) * -1e9 == 0   ->   [causal is True, is_real is True]
 
 It works on a ``MaskView``, which presents the mask's expression graph as elementwise operations,
-skipping broadcasts, transposes and reshapes. Integer *labels* identify which dims of the scores
-each array spans. A view also infers its possible values, such as 0 and -1e9 above. The analysis
-uses truth tables, so ``&``, ``*``, ``minimum`` and ``where`` need no separate rules. The result of
-an unknown primitive is not decomposed, and remains a single condition.
+skipping broadcasts, transposes and reshapes. Labels identify which dims of the scores each array
+spans. A view also infers its possible values, such as 0 and -1e9 above. The analysis uses truth
+tables, so ``&``, ``*``, ``minimum`` and ``where`` need no separate rules. The result of an unknown
+primitive is not decomposed, and remains a single condition.
 """
 
 import dataclasses

@@ -2,8 +2,7 @@
 
 ``fusion_pass`` calls :func:`match_attention` when a softmax output reaches a matmul. For
 ``softmax(q @ k.T / 8) @ v`` in any dim order, it identifies q, k and v, the role of each dim, the
-scale, the mask and the dtype. Dims are identified by integer *labels*: a label is the index of a
-dim in the first matmul's result, and ``HEAD_DIM`` and ``VALUE_DIM`` label the feature dims.
+scale, the mask and the dtype. The labels ``HEAD_DIM`` and ``VALUE_DIM`` identify the feature dims.
 
 ``DimLabels`` has a tuple of labels for each dim of an array: none for a dim of size 1, and several
 for merged dims. *Weights* are the output of the softmax, not parameters of the model.

@@ -1,9 +1,8 @@
 """Builds the fused attention equation that replaces the attention matched in a jaxpr.
 
-The new equation is a ``jit`` call. It takes the model's query, key and value, plus the *sources* of
-the mask (such as padding or segment ids). It rearranges them to the kernels' layout, runs the
-kernel, and restores the model's layout and dtype. Integer *labels* identify the dims
-(``dim_labels``).
+The new equation is a ``jit`` call. It takes the model's query, key and value, plus the sources of
+the mask. It rearranges them to the kernels' layout, runs the kernel, and restores the model's
+layout and dtype.
 """
 
 import dataclasses

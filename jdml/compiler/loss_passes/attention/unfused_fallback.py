@@ -1,9 +1,9 @@
 """Runs a fused attention kernel, then recomputes the queries where the model would differ.
 
-A fused kernel gives masked keys a weight of exactly 0. A model that masks with a finite *fill
-value*, as in ``scores + (1 - mask) * -10000``, can give them weight: when all keys of a query are
-masked, or when a score is large enough to outweigh the fill value. To preserve the results of such
-a model, the attention fusion pass uses this fallback. At run time, each device:
+A fused kernel gives masked keys a weight of exactly 0. A model that masks with a finite fill value,
+as in ``scores + (1 - mask) * -10000``, can give them weight: when all keys of a query are masked,
+or when a score is large enough to outweigh the fill value. To preserve the results of such a model,
+the attention fusion pass uses this fallback. At run time, each device:
 
 1. runs the fused kernel;
 2. flags the queries whose masked keys might get weight, using the kernel's log-sum-exp;

@@ -12,6 +12,10 @@ The pass does not pattern-match attention or loss functions. It selects equation
 and random bits are preserved up to rounding. Without a proof, the array is left unchunked and
 reported. AutoChunk (Zhao et al., 2024) takes a similar approach for inference.
 
+A *region* is a matmul with a huge result, plus the equations that consume it. The pass splits that
+result along one dim into equal *slices*. The *form* of an array says what one slice holds of it, as
+in ``batch_splitting``.
+
 Reading order:
 
 1. ``regions`` selects the equations to chunk.

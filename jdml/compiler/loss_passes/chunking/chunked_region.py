@@ -1,13 +1,9 @@
 """Proves that the equations around a huge array can be computed in slices, and evaluates them.
 
-A *region* is a matmul with a huge result plus the equations that consume it. The chunking pass
-proposes to split that result along one dim into equal *slices*. ``ChunkedRegion`` propagates the
-split through the region. For ``logsumexp(x @ w, axis=1).sum()`` split along dim 0, it finds that
-each slice needs some rows of ``x`` and all of ``w``, and produces a partial sum. An unknown
-primitive in the region is an obstacle to chunking.
-
-An array's *form* describes what one slice holds: part of a dim (``SplitDim``), a partial sum,
-maximum or minimum (``PartialReduction``), or the full array (None).
+``ChunkedRegion`` propagates a proposed split of the huge result through the region. For
+``logsumexp(x @ w, axis=1).sum()`` split along dim 0, it finds that each slice needs some rows of
+``x`` and all of ``w``, and produces a partial sum. An unknown primitive in the region is an
+obstacle to chunking.
 """
 
 from collections.abc import Sequence

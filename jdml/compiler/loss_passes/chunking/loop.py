@@ -1,11 +1,10 @@
 """Builds the rematerialized loop that computes a huge array and its consumers in chunks.
 
-The equations to be chunked (the *region*) have been proved to split into equal, independent
-*slices*. A *chunk* is the work of one loop iteration, normally one slice. If the dim has no
-suitable divisor, each row is a slice and a chunk holds several. The loop body is checkpointed, so
-the backward pass recomputes each chunk.
+The region has been proved to split into independent slices. A *chunk* is the work of one loop
+iteration, normally one slice. If the dim has no suitable divisor, each row is a slice and a chunk
+holds several. The loop body is checkpointed, so the backward pass recomputes each chunk.
 
-After the loop, each output is assembled according to its *form*: slices of a dim are joined
+After the loop, each output is assembled according to its form: slices of a dim are joined
 (``SplitDim``), partial results are reduced (``PartialReduction``), and an output that is the same
 in all slices (None) is taken from the first.
 """

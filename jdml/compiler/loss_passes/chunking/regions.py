@@ -1,6 +1,6 @@
 """Selects the equations that the chunking pass moves into a loop.
 
-A *region* starts at a matmul with a huge result and extends until the arrays are small again. In
+A region starts at a matmul with a huge result and extends until the arrays are small again. In
 ``logsumexp(x @ table, axis=-1).mean()``, it covers the matmul and the equations up to the sum over
 the vocabulary, but not the mean. The selection goes by array sizes and dataflow, so it also covers
 unknown primitives. ``chunked_region`` later checks that the region can be split.

@@ -1,8 +1,8 @@
 """``in_pieces``: the pass that computes huge arrays, such as logits, in chunks.
 
-For each matmul with a huge result, the pass collects the equations that consume it (a *region*),
-looks for a dim along which they are provably independent, and replaces them with a rematerialized
-loop over chunks. A region that cannot be chunked is left unchanged and reported with the reason.
+For each matmul with a huge result, the pass collects its region, looks for a dim along which the
+equations are provably independent, and replaces the region with a rematerialized loop over chunks.
+A region that cannot be chunked is left unchanged and reported with the reason.
 """
 
 import math

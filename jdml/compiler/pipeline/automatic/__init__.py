@@ -14,6 +14,17 @@ code after them), and hands these to the pipeline engine in ``jdml.partition.pip
 The parameter tree, each example's random numbers and the results of the global batch are preserved.
 A model without repeated layers raises an error, and so does one whose layers mix examples.
 
+Terms used in this package:
+
+- The *message* is the fixed list of arrays that every segment passes to the next.
+- A *group* is a set of layers whose weights have the same shapes, and so can be stacked.
+- A *variant* is a set of layers within a group that run an identical program.
+- A *column* lists the corresponding input variable of every layer in a group, such as each layer's
+  query projection. The pipeline stacks each column into one array.
+
+``jdml.compiler.analysis.batch_splitting`` defines the form of an array. Its chunks are the
+micro-batches here.
+
 Reading order:
 
 - ``loss``: the public function, and the pipelined loss that it returns.

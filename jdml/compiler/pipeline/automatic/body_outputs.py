@@ -1,8 +1,7 @@
 """Carries the outputs of a loss's per-example body out of a pipeline, as metrics.
 
 A pipeline returns only means over its micro-batches. Each output is therefore encoded so that its
-value for the global batch can be recovered from such a mean. Its *form* says what one micro-batch
-holds: a slice (``SplitDim``), a partial reduction, or the full array (None).
+value for the global batch can be recovered from such a mean. The encoding depends on its form.
 """
 
 from typing import Any

@@ -1,8 +1,6 @@
 """Packs the activations that pass between pipeline layers into a message of fixed structure.
 
-A pipelined model is a sequence of *segments*: the code before the layers, each layer, and the code
-after them. Every segment passes the same list of arrays, the *message*, to the next. This module
-assigns activations to these arrays, much like a register allocator.
+This module assigns activations to the arrays of the message, much like a register allocator.
 
 Each array of the message is a *channel*. Identical layers run one program, so their corresponding
 activations must use the same channel. For example, every layer overwrites the channel of the

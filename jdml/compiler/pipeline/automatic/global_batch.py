@@ -16,9 +16,6 @@ epilogue encoded as pipeline metrics.
 If the loss is linear in the body's outputs, their cotangents do not depend on them, and one run of
 the pipeline suffices. Otherwise, as for a contrastive loss, a forward-only run computes the outputs
 first. If the loss cannot be split, ``obstacle`` gives the reason (see ``averaging``).
-
-An array's *form* describes what one micro-batch holds: a slice (``SplitDim``), a partial sum,
-maximum or minimum (``PartialReduction``), or the full array (None).
 """
 
 import functools

@@ -1,7 +1,7 @@
 """Finds the repeated layers of a traced loss, so that a pipeline can assign them to stages.
 
 The input is a ``FlatProgram``: a list of instructions (jaxpr equations), with calls inlined and
-scans over layers unrolled. The output divides the instructions into *segments*::
+scans over layers unrolled. The output divides the instructions into segments::
 
     head(block2(block1(embed(x))))   ->   [embed], [block1], [block2], [head]
 

@@ -1,16 +1,9 @@
 """Traces a loss on one micro-batch and splits it into the segments that a pipeline runs.
 
-``SegmentedModel`` is the analysis behind ``pipeline_layers``, and the planner uses it too. It
-relies on these terms:
+``SegmentedModel`` is the analysis behind ``pipeline_layers``, and the planner uses it too.
 
-- A *segment* is the code before the layers, one layer, or the code after the layers.
-- A *group* is a set of layers whose weights have the same shapes, and so can be stacked.
-- A *variant* is a set of layers within a group that run an identical program.
-- A *column* lists the corresponding input variable of every layer in a group, such as each layer's
-  query projection. The pipeline stacks each column into one array.
-
-For example, a transformer that alternates local and global attention has one group with two
-variants.
+The analysis sorts the layers into groups and variants. For example, a transformer that alternates
+local and global attention has one group with two variants.
 """
 
 import collections

@@ -1,8 +1,7 @@
 """Builds the runnable segments of a pipelined model, and groups the layers that are identical.
 
-A *segment* is the code before the layers, one layer, or the code after the layers. ``find_layers``
-assigns each segment the instructions (jaxpr equations) that compute its activations. This module
-adds the instructions that these depend on, such as mask construction.
+``find_layers`` assigns each segment the instructions (jaxpr equations) that compute its
+activations. This module adds the instructions that these depend on, such as mask construction.
 
 Besides the batch and earlier activations, a segment takes *inputs* that are computed before the
 pipeline runs: weights, state, constants, and the PRNG keys and scalars derived from them. A layer's

@@ -2,11 +2,10 @@
 
 The pipeline engine needs ``first`` (the code before the layers), one block function per kind of
 layer, and ``last`` (the code after the layers). Each function here interprets the corresponding
-*segment* of the traced loss. Activations pass between segments in a *message*, a fixed list of
-arrays.
+segment of the traced loss.
 
-Layers with the same weight shapes form a *group*, which gets one block function. If they run
-different programs (*variants*), that function switches on the layer index.
+Each group gets one block function. If the group has several variants, that function switches on the
+layer index.
 """
 
 import functools

@@ -4,9 +4,7 @@ Between steps, the parameters keep the user's pytree structure, and ``specs_with
 their sharding. The pipeline engine instead needs the weights stacked across layers, with each layer
 on its stage. ``make_pipeline_params`` performs that conversion.
 
-Layers with the same weight shapes form a *group*. A *column* lists the corresponding input variable
-of each layer in a group, and becomes one stacked array. The *ends* are the code before and after
-the layers, whose inputs are replicated across the stages.
+Each column becomes one stacked array. The inputs of the ends are replicated across the stages.
 
 A variable's *origin* is the parameter from which it derives: ``origin.leaf`` is the parameter's
 leaf index, and ``origin.dims`` has the parameter's dim for each dim of the variable.

@@ -24,5 +24,5 @@ Reading order:
    of ``delayed_loop``.
 6. ``layer_exchanges`` first moves a codec's exchange into that body, with ``layer_slices``.
 
-``regions`` splits a ``shard_map`` for all of them.
+``regions`` splits a ``shard_map``, which is called a *region* here, for all of them.
 """

@@ -1,9 +1,8 @@
 """Groups the gradients of a traced step into rounds, in the order in which they are computed.
 
-A *round* is a stretch of the backward pass that computes a few large gradients. ``barriers.py``
-schedules the collectives for one round's gradients to overlap with the next round's matmuls. For
-example, if large gradients are computed in the order ``w3, w2, w1`` and ``per_round=2``, then
-``w3`` and ``w2`` form round 0, and ``w1`` forms round 1.
+``barriers.py`` schedules the collectives for one round's gradients to overlap with the next round's
+matmuls. For example, if large gradients are computed in the order ``w3, w2, w1`` and
+``per_round=2``, then ``w3`` and ``w2`` form round 0, and ``w1`` forms round 1.
 
 Only equations with matmuls or scatters determine the order. All other primitives, known or not,
 just pass on the dependencies of their inputs.

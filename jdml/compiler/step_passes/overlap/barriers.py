@@ -1,15 +1,15 @@
 """Inserts optimization barriers so that gradient collectives overlap with the backward pass.
 
 XLA's GPU scheduler would otherwise run all these collectives at the end of the step.
-``with_barriers`` traces a step, or the gradient of one loss, and replays the jaxpr in *rounds* that
-each compute a few gradients. The collectives for round n's gradients run during round n + 1, and a
-barrier keeps round n + 2 from starting before they finish. The values do not change::
+``with_barriers`` traces a step, or the gradient of one loss, and replays the jaxpr in rounds. The
+collectives for round n's gradients run during round n + 1, and a barrier keeps round n + 2 from
+starting before they finish. The values do not change::
 
     backward pass:   round 0   round 1       |  round 2       |
     collectives:               for round 0   |  for round 1   |  for round 2      (| is a barrier)
 
-If the step has *workers* (data-parallel replicas in a ``shard_map``), the collectives are explicit
-in the Optax chain. Otherwise XLA inserts them, so the barriers apply to the reduced gradients.
+If the step has workers (data-parallel replicas in a ``shard_map``), the collectives are explicit in
+the Optax chain. Otherwise XLA inserts them, so the barriers apply to the reduced gradients.
 """
 
 import itertools

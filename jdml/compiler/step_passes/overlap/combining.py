@@ -2,8 +2,8 @@
 
 XLA's GPU scheduler keeps only one collective in flight, so each collective needs a separate matmul
 to overlap with. XLA's combiner does not help: it ignores all-to-alls, and would merge other
-collectives across the stretches of the backward pass (*rounds*) that should stay separate.
-``exchanges.py`` therefore combines the collectives of each round itself::
+collectives across rounds that should stay separate. ``exchanges.py`` therefore combines the
+collectives of each round itself::
 
     before: a = psum(x);  b = psum(y)
     after:  a, b = split(psum(concatenate([x, y])))

@@ -1,9 +1,8 @@
 """Splits the Optax chain's ``shard_map`` into segments that can run at different times.
 
-A ``shard_map`` (called a *region* here) takes all gradients before it returns anything, so none of
-its collectives can be ordered before a matmul of the backward pass. ``barriers.py`` divides the
-backward pass into *rounds* that each compute a few gradients, and uses this module to get one
-``shard_map`` per round::
+A ``shard_map`` takes all gradients before it returns anything, so none of its collectives can be
+ordered before a matmul of the backward pass. ``barriers.py`` divides the backward pass into rounds,
+and uses this module to get one ``shard_map`` per round::
 
     before: w1, w2 = shard_map(update(psum(g1), psum(g2)))
     after:  s2     = shard_map(psum(g2))             # can start as soon as g2 is ready

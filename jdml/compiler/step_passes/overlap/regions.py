@@ -1,6 +1,6 @@
 """Splits a ``shard_map`` into several, so that its parts can run at different times.
 
-A ``shard_map`` (a *region*) takes all of its operands before it returns anything::
+A ``shard_map`` takes all of its operands before it returns anything::
 
     before: y, s = shard_map(x @ w, psum(g))
     after:  y    = shard_map(x @ w)

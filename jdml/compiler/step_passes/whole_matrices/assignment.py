@@ -1,8 +1,8 @@
 """Chooses the mesh axes over which the matrices of a stack are divided.
 
-A *region* is a group of an optimizer's matrix operations, such as Muon's iteration. It treats the
-matrices of a *stack*, such as ``[layers, rows, columns]``, independently, so devices can take
-different ones. Each mesh axis has one of three roles:
+A region, such as Muon's iteration, treats the matrices of a *stack*, such as
+``[layers, rows, columns]``, independently, so devices can take different ones. Each mesh axis has
+one of three roles:
 
 - It already shards a stack dim, as ``expert`` and ``stage`` do. Nothing crosses it.
 - It shards rows or columns, as ``fsdp`` and ``model`` do. An all-to-all exchanges the shards for

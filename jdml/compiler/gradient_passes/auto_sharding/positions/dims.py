@@ -1,7 +1,7 @@
 """Follows a dim of an example through a graph, and marks the dims that hold the same positions.
 
-A mark applies to a whole *dimension group* (the dims that must be sharded together). It also passes
-through the operations that start a new group, such as slices, convolutions and reshapes::
+A mark applies to a whole dimension group. It also passes through the operations that start a new
+group, such as slices, convolutions and reshapes::
 
     x = conv(images)                      # [B, H, W, C]: dim 1 is marked
     y = max_pool(x, (2, 2), (2, 2))       # [B, H / 2, W / 2, C]: dim 1 is marked
