@@ -44,7 +44,7 @@ def run_checked(program: StepProgram[CustomFunction], leaves: Sequence[Any]) -> 
             return list(results)
     del results
     search = NanSearch([symptom])
-    tracked = _TrackedProgram(program.function, search)
+    tracked = _TrackedFunction(program.function, search)
     report = search.report(lambda: jax.jit(tracked.compute_tags)(list(leaves)))
     no_origin = "A second run was finite, so the codec or an optimization of XLA is the cause."
     raise FloatingPointError(report.text if report else f"{text}\n  {no_origin}")
@@ -56,7 +56,7 @@ def _shows_symptom(arrays: list[jax.Array], symptom: Symptom) -> jax.Array:
     return jnp.array([symptom.flag_forbidden(array).any() for array in floats]).any()
 
 
-class _TrackedProgram(CustomFunction):
+class _TrackedFunction(CustomFunction):
     """The step with its shardings and its memory policy, but with XLA's sum of the gradients.
 
     Tags cannot follow a value through a codec, or into the code that postpones that sum, so both

@@ -109,6 +109,11 @@ class BatchProgram:
         self._batch_axes = tuple(batch_axes)
         self._planners: dict[Hashable, StepPlanner[BatchFunction]] = {}
 
+    def _get_key(self, specs: Sequence[jax.P], placed: HeldOutBatch) -> Hashable:
+        """Returns a value that is equal for the calls that can share a planner."""
+        leaves, structure = jax.tree.flatten(placed.batch)
+        return specs, structure, placed.samples, *map(_get_shape_and_dtype, leaves)
+
     def _plan(self, layout: StepLayout[BatchFunction], placed: HeldOutBatch) -> StepPlanner[Any]:
         """Returns the planner for a new kind of batch."""
         return StepPlanner(layout)
@@ -203,8 +208,7 @@ class BatchProgram:
     ) -> Iterator[tuple[StepPlanner[BatchFunction], PyTree]]:
         """Yields the planner and its arguments, under the rules and on Auto axes."""
         specs = tuple(map(get_array_spec, jax.tree.leaves(params)))
-        leaves, structure = jax.tree.flatten(placed.batch)
-        key = specs, structure, placed.samples, *map(_get_shape_and_dtype, leaves)
+        key = self._get_key(specs, placed)
         with (
             self.use_rules(for_any_size=placed.is_padded),
             on_auto_axes(self._placer.mesh, (params, placed.batch)) as arguments,

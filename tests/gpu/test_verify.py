@@ -15,7 +15,7 @@ from jdml.compiler.costs.chips.device_memory import get_memory_budget
 from jdml.compiler.costs.compiled.program import compile_for_mesh, count_device_bytes
 from jdml.custom_step.verify import outcomes
 from jdml.custom_step.verify.step_under_test import CustomStepUnderTest
-from jdml.custom_step.verify.tapped_program import TappedProgram
+from jdml.custom_step.verify.tapped_function import TappedFunction
 from jdml.sharding import gpu_devices
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.programs.memory import peak_bytes
@@ -91,9 +91,9 @@ def test_a_custom_step_is_verified_on_512_tokens(monkeypatch):
     step = jdml.jit(train_step, devices=devices, donate_argnums=(0, 1), console=QUIET)
     step.lower(*step.abstract_state(create, make_batch(4096)), make_batch(512))
     program = step._plans.plan_newest_memory().step
-    make_jitted = TappedProgram.with_taps.func
+    make_jitted = TappedFunction.with_taps.func
     on_shapes = property(lambda tapped: return_shapes(make_jitted(tapped), tapped.mesh))
-    monkeypatch.setattr(TappedProgram, "with_taps", on_shapes)
+    monkeypatch.setattr(TappedFunction, "with_taps", on_shapes)
     monkeypatch.setattr(outcomes, "_counts_as_floats", lambda array: array)
     leaves = program.function.signature.abstract_leaves
     run, layout, memory = fit(CustomStepUnderTest(lambda _: (program, leaves)), budget)

@@ -8,7 +8,7 @@ loss.
 Reading order:
 
 1. ``taps`` reads and replaces the taps of a program.
-2. ``tapped_program`` and ``reference`` are the step and the user's function, with taps.
+2. ``tapped_function`` and ``reference`` are the step and the user's function, with taps.
 3. ``outcomes`` names their arrays.
 4. ``step_under_test`` hands all of this to the verifier.
 """

@@ -23,7 +23,7 @@ from jdml.custom_step.gradient_call import (
     replace_gradient_calls,
 )
 from jdml.custom_step.verify.outcomes import OutcomeNames
-from jdml.custom_step.verify.tapped_program import TappedProgram
+from jdml.custom_step.verify.tapped_function import TappedFunction
 from jdml.custom_step.verify.taps import Computed, Taps, evaluate_with_taps, mark
 from jdml.custom_step.workers.draws import with_independent_draws
 from jdml.custom_step.workers.method_wires import connect_methods
@@ -37,11 +37,11 @@ from jdml.step.verify.step_under_test import ReferenceInputs
 class CustomStepReference:
     """Maps the reference's inputs, the step's flattened arguments by index, to its outcome."""
 
-    def __init__(self, program: TappedProgram, names: OutcomeNames) -> None:
-        self._program = program
+    def __init__(self, function: TappedFunction, names: OutcomeNames) -> None:
+        self._function = function
         self._names = names
-        self._analysis = program.signature.layout.analysis
-        self._workers = program.signature.workers
+        self._analysis = function.signature.layout.analysis
+        self._workers = function.signature.workers
 
     def __call__(self, inputs: ReferenceInputs) -> StepOutcome:
         replacements = {}
@@ -57,14 +57,14 @@ class CustomStepReference:
             jaxpr = self._analysis.trace.jaxpr
             # Trace again if the matmul precision is set, or `loss_per_part=` divides the losses.
             # The planner's trace may lack both.
-            if jax.default_matmul_precision.value or self._program.has_parts:
-                jaxpr = self._program.trace_step(jaxpr.in_avals)
+            if jax.default_matmul_precision.value or self._function.has_parts:
+                jaxpr = self._function.trace_step(jaxpr.in_avals)
             return self._evaluate(jaxpr, leaves, replacements)
 
         def on_worker(leaves: list[Any], replacements: Taps) -> Computed:
             leaves = [leaf[0] if i in workers.stacked else leaf for i, leaf in enumerate(leaves)]
             with connect_methods(workers, leaves):
-                jaxpr = self._program.trace_step(leaves)
+                jaxpr = self._function.trace_step(leaves)
             jaxpr = with_independent_draws(jaxpr, self._analysis)
             replacements = {tap: array[0] for tap, array in replacements.items()}
             results, taps = self._evaluate(jaxpr, leaves, replacements)
@@ -73,11 +73,11 @@ class CustomStepReference:
             return results, {tap: array[None] for tap, array in taps.items()}
 
         shared = workers.shared_results
-        returned = self._program.signature.result_shardings
+        returned = self._function.signature.result_shardings
         result_specs = {index: P() if index in shared else P(WORKERS) for index in returned}
         return jax.shard_map(
             on_worker,
-            mesh=self._program.mesh,
+            mesh=self._function.mesh,
             in_specs=([sample_spec(dim, WORKERS) for dim in workers.mapped_dims], P(WORKERS)),
             out_specs=(result_specs, P(WORKERS)),
             axis_names=workers.manual_axes,
@@ -90,13 +90,13 @@ class CustomStepReference:
         for call, site in zip(find_gradient_calls(jaxpr), analysis.calls, strict=True):
             loss = call.params["loss"]
             functions[loss] = loss.differentiate
-            if site and (index := analysis.sites.index(site)) not in self._program.untappable:
+            if site and (index := analysis.sites.index(site)) not in self._function.untappable:
                 functions[loss] = functools.partial(_differentiate_with_taps, loss, index)
         jaxpr = without_constraints(replace_gradient_calls(jaxpr, functions.get))
         results, taps = evaluate_with_taps(jaxpr, leaves, replacements)
         # The step's gradients are those that it uses, and the others need not be computed.
         compared = {tap: taps[tap] for tap in (*self._names.losses, *self._names.gradients)}
-        returned = self._program.signature.result_shardings
+        returned = self._function.signature.result_shardings
         return {index: results[index] for index in returned}, compared
 
 

@@ -18,7 +18,7 @@ from jdml.custom_step.function import CustomFunction
 from jdml.custom_step.options import CALLER
 from jdml.custom_step.verify.outcomes import OutcomeNames
 from jdml.custom_step.verify.reference import CustomStepReference, list_leaves
-from jdml.custom_step.verify.tapped_program import TappedProgram
+from jdml.custom_step.verify.tapped_function import TappedFunction
 from jdml.custom_step.verify.taps import Taps, select
 from jdml.sharding.mesh import WORKERS
 from jdml.step.build.program import StepProgram
@@ -49,17 +49,17 @@ class CustomStepUnderTest(StepUnderTest):
         self._plan_call = plan_call
         program, self._leaves = plan_call(batch or {})
         _ = program.traced  # The step gives its own warnings, which later traces omit.
-        self._program = program.function
-        signature = self._program.signature
+        self._function = program.function
+        signature = self._function.signature
         self._analysis = analysis = signature.layout.analysis
-        mesh = self._program.mesh
+        mesh = self._function.mesh
         equations = (path[-1] for path in walk_paths(analysis.trace.jaxpr))
         super().__init__(
             mesh=mesh,
             options=analysis.step.options,
             batch={index: self._leaves[index] for index in signature.batch_dims},
             sample_dims=signature.batch_dims,
-            num_parts=analysis.step.options.num_parts if self._program.has_parts else 1,
+            num_parts=analysis.step.options.num_parts if self._function.has_parts else 1,
             jaxpr=analysis.graph.jaxpr,
             jaxpr_arguments=list(signature.types),
             added_precision=analysis.step.options.precision,
@@ -71,26 +71,26 @@ class CustomStepUnderTest(StepUnderTest):
         )
 
     def list_plans(self) -> list[StepPlan]:
-        return [gradient.plan for gradient in self._program.gradients]
+        return [gradient.plan for gradient in self._function.gradients]
 
     def with_batch(self, batch: dict[int, Any]) -> StepUnderTest:
-        user_mesh = self._program.signature.user_mesh
+        user_mesh = self._function.signature.user_mesh
         return CustomStepUnderTest(self._plan_call, user_mesh.to_user(batch))
 
     def run(
         self, change_plan: Callable[[StepPlan], StepPlan], exchange: ExchangeCheck, limit: float
     ) -> StepRun:
         with without_warnings(), jax.set_mesh(None):
-            program = TappedProgram(self._program, change_plan)
-            copy = program.signature.copy
+            function = TappedFunction(self._function, change_plan)
+            copy = function.signature.copy
             inputs = self._leaves + (copy.make(self._leaves) if copy else [])
-            lower = functools.partial(program.with_taps.lower, inputs)
+            lower = functools.partial(function.with_taps.lower, inputs)
             size = measure_memory(lower, self.mesh, limit, self.mesh.is_multi_process).peak_bytes
             if size > limit:
                 raise ComparisonTooLargeError(size)
-            results, taps = jax.block_until_ready(program.with_taps(inputs))
-            names = OutcomeNames(program.signature, taps)
-            notes = _describe_hidden_gradients(program)
+            results, taps = jax.block_until_ready(function.with_taps(inputs))
+            names = OutcomeNames(function.signature, taps)
+            notes = _describe_hidden_gradients(function)
             has_hidden_gradients = bool(notes)
             if self.num_workers > 1:
                 notes += self._measure_methods(exchange, names, taps)
@@ -104,9 +104,9 @@ class CustomStepUnderTest(StepUnderTest):
         return StepRun(
             outcome,
             self._group_leaves()._replace(gradients=gradients),
-            CustomStepReference(program, names),
+            CustomStepReference(function, names),
             lambda inputs: names.name_old_values(list_leaves(inputs)),
-            [gradient.task for gradient in program.gradients],
+            [gradient.task for gradient in function.gradients],
             not_compared=notes,
             has_hidden_gradients=has_hidden_gradients,
         )
@@ -131,7 +131,7 @@ class CustomStepUnderTest(StepUnderTest):
     ) -> list[str]:
         """Measures the codec of each ``mean_gradients``, and returns what is not compared."""
         analysis = self._analysis
-        signature = self._program.signature
+        signature = self._function.signature
         assert signature.workers is not None
         mesh = signature.layout.mesh.value if signature.sets_mesh else None
         key = jax.random.key(0)
@@ -159,14 +159,14 @@ class CustomStepUnderTest(StepUnderTest):
         return ReferenceInputs(weights, self.batch, others, {}, {})
 
 
-def _describe_hidden_gradients(program: TappedProgram) -> list[str]:
+def _describe_hidden_gradients(function: TappedFunction) -> list[str]:
     """Returns notes on the gradients that are compared only through their effects."""
-    analysis = program.signature.layout.analysis
+    analysis = function.signature.layout.analysis
     lines = [*analysis.plain_gradient_lines, *analysis.unplanned_lines]
-    lines += [analysis.sites[site].line for site in sorted(program.untappable)]
+    lines += [analysis.sites[site].line for site in sorted(function.untappable)]
     notes = []
     if lines:
         notes.append(f"the gradients at {abridged(lines, 3)}, except through their effects")
-    if any(program.gradients[site].uses_codec for site in program.untappable):
+    if any(function.gradients[site].uses_codec for site in function.untappable):
         notes.append("what codec= does to these")
     return notes

@@ -7,7 +7,7 @@ step's planner, whose plan holds each setting as a ``Decision``; hence ``.value`
 import dataclasses
 import functools
 import math
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from typing import Any
 
 import jax
@@ -176,7 +176,6 @@ class ForwardProgram(BatchProgram):
         host_batch = options.host_batch
         super().__init__(caller, forward, mesh, rules, context.batch_axes, host_batch, sample_dims)
         self._context = context
-        self._is_training_planned = context.planner.is_final
         # The cache logs each message only once.
         self._log_message = functools.cache(lambda line: context.log(f"{caller}: {line}"))
         self._log_plan = functools.cache(context.log)
@@ -194,13 +193,15 @@ class ForwardProgram(BatchProgram):
         return super().run((weights, *extra), batches)
 
     def _run_batch(self, params: PyTree, placed: HeldOutBatch) -> PyTree:
-        if self._context.planner.is_final and not self._is_training_planned:
-            self._is_training_planned = True
-            if self._context.task.options.limits_memory:  # The budget has shrunk.
-                self._planners.clear()
         weights, *extra = params
         results, self.streams = super()._run_batch(((weights, self.streams), *extra), placed)
         return results
+
+    def _get_key(self, specs: Sequence[PartitionSpec], placed: HeldOutBatch) -> Hashable:
+        # The budget shrinks once the training step is planned, so the search is then repeated.
+        context = self._context
+        has_final_budget = context.planner.is_final and context.task.options.limits_memory
+        return has_final_budget, super()._get_key(specs, placed)
 
     def _trace_batch(
         self, params: PyTree, batch: PyTree, specs: Sequence[PartitionSpec], policy: MemoryPolicy

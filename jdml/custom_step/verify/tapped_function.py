@@ -32,7 +32,7 @@ from jdml.tracing.call import trace_call
 _TAPS = -1  # The taps are returned under an index that no result of the step has.
 
 
-class TappedProgram(CustomFunction):
+class TappedFunction(CustomFunction):
     """A copy of ``program`` that donates nothing, with ``change_plan`` applied to each loss's plan.
 
     Attributes:
@@ -40,9 +40,9 @@ class TappedProgram(CustomFunction):
     """
 
     def __init__(
-        self, program: CustomFunction, change_plan: Callable[[StepPlan], StepPlan]
+        self, function: CustomFunction, change_plan: Callable[[StepPlan], StepPlan]
     ) -> None:
-        super().__init__(program.signature, program.policy, program.xla_options)
+        super().__init__(function.signature, function.policy, function.xla_options)
         self.untappable = find_untappable_sites(self._analysis)
         for site, gradient in enumerate(self.gradients):
             plan = change_plan(gradient.plan)
