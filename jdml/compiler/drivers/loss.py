@@ -43,6 +43,11 @@ def apply_kernels[TaskT: LossTask](task: TaskT, **settings: Any) -> TaskT:
     return task.replace(loss=run_loss_passes(task.loss, LossSettings(**settings)))
 
 
+def apply_matmul_grouping(loss: Function) -> Function:
+    """Returns the loss without its routers' sorts, for an analysis that cannot see through them."""
+    return run_loss_passes(loss, LossSettings(groups_matmuls=True))
+
+
 def add_kernel_settings(
     settings: LossSettings, attention: FusedAttention, mesh: Mesh
 ) -> LossSettings:

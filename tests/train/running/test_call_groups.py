@@ -9,7 +9,6 @@ from types import SimpleNamespace
 import pytest
 
 from jdml.aggregate import MethodDescription
-from jdml.aggregate.description import PlacedMethod
 from jdml.train import MetricsLog
 from jdml.train.running.call_groups import GroupSizeTuner, TimingTotals
 from jdml.train.running.rounds import RoundTracker
@@ -60,12 +59,11 @@ def test_a_group_ends_where_something_is_due(per_call, period, shift, in_round, 
     """The method's counter is ``shift`` steps behind the run's."""
     step = SimpleNamespace(
         steps_per_call=per_call,
-        methods=[PlacedMethod(MethodDescription("rounds", "weights", period=period), None)],
-        per_worker=SimpleNamespace(params=True),
-        program=SimpleNamespace(
-            config=SimpleNamespace(skip_not_finite=False),
-            get_unweighted_metrics=lambda: ["branch.x"],
+        layout=SimpleNamespace(
+            method_with_rounds=MethodDescription("rounds", "weights", period=period)
         ),
+        config=SimpleNamespace(skip_not_finite=False),
+        function=SimpleNamespace(get_unweighted_metrics=lambda: ["branch.x"]),
     )
     rounds = RoundTracker(step, MetricsLog(None))
     rounds.start(SimpleNamespace(had_round=lambda metrics: metrics["branch.x"] == 1))

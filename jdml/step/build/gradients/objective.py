@@ -19,6 +19,7 @@ import jax
 
 from jdml._typing import PyTree
 from jdml.compiler.analysis.batch_splitting.relations import Cause
+from jdml.compiler.drivers.loss import apply_matmul_grouping
 from jdml.compiler.gradient_passes.accumulation.averaging_differences import (
     AveragingDifference,
     AveragingSetup,
@@ -27,7 +28,6 @@ from jdml.compiler.gradient_passes.accumulation.averaging_differences import (
     select_for_report,
 )
 from jdml.compiler.gradient_passes.differentiation import check_results
-from jdml.compiler.loss_passes.ragged_dot.group import group_ragged_dots
 from jdml.compiler.stages.staged_loss import StagedLoss
 from jdml.sharding.batches.samples import resolve_sample_dims
 from jdml.step.build.gradients.batch import get_part_shapes
@@ -133,7 +133,7 @@ def _find_differences(
     if all(x.obstacle.is_certain for x in differences):
         return differences
     # This pass proves that a router's sort only regroups the tokens, and removes it.
-    return find_differences(group_ragged_dots(loss), arguments, dims, setup)
+    return find_differences(apply_matmul_grouping(loss), arguments, dims, setup)
 
 
 def _refuse_certain(
