@@ -4,9 +4,9 @@ import numpy as np
 import optax
 import pytest
 
-from jdml.custom_step.arguments import FlatUserStep
 from jdml.sharding import make_mesh
 from jdml.train import make_step
+from jdml.train.running.flat_state import FlatStateCall
 from jdml.train.running.live_state import LiveState
 
 BATCH = np.ones(8, np.float32)
@@ -23,7 +23,7 @@ def live():
 
 
 def test_the_tree_is_built_only_for_a_reader_whose_changes_then_count(live, monkeypatch):
-    call = FlatUserStep(live.step.lower(live.arrays, BATCH).compile())
+    call = FlatStateCall(live.step.lower(live.arrays, BATCH).compile())
     with monkeypatch.context() as patch:
         patch.delattr("jdml.train.running.flat_state.FlatState.tree")
         for _ in range(3):
@@ -38,7 +38,7 @@ def test_the_tree_is_built_only_for_a_reader_whose_changes_then_count(live, monk
 
 
 def test_a_state_with_other_names_is_refused(live):
-    call = FlatUserStep(live.step.lower(live.arrays, BATCH).compile())
+    call = FlatStateCall(live.step.lower(live.arrays, BATCH).compile())
     renamed = live.arrays._replace(params={"v": live.arrays.params["w"]})
     with pytest.raises(TypeError, match="pytree"):
         call(renamed, BATCH)
