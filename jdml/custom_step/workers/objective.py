@@ -216,8 +216,8 @@ class _StepProof(PartsProof):
                 arguments.append(operand.replace(obstacle=None))
             else:
                 arguments.append(operand)
-        jaxprs = (self._route_locally(x.params["loss"].jaxpr) for x in (call.whole, call.part))
-        value, *aux = self.relate(*jaxprs, arguments, call.path)
+        whole, part = (self._route_locally(x.params["loss"].jaxpr) for x in (call.whole, call.part))
+        value, *aux = self.relate(whole, part, arguments, call.path)
         obstacle = value.find_averaging_obstacle()
         forms = self._find_operand_forms(call, arguments, operands, site.weights)
         if obstacle and self._shares_losses and forms is not None:

@@ -111,8 +111,8 @@ class PartsProof:
         small = self._inline(part)
         if _outline(large) != _outline(small):  # The code depends on the size.
             obstacle = Obstacle(Cause.UNKNOWN, (*path, *part.eqns[-1:]))
-            results = whole.outvars if len(whole.outvars) == len(part.outvars) else part.outvars
-            return assume(results, part.outvars, arguments, obstacle)
+            atoms = whole.outvars if len(whole.outvars) == len(part.outvars) else part.outvars
+            return assume(atoms, part.outvars, arguments, obstacle)
         known = dict(zip(small.inputs, arguments, strict=True))
         evaluator = IndexEvaluator(large.equations, large.constants)
 
@@ -164,8 +164,8 @@ class PartsProof:
         part = np.asarray(part)
         if all(x.size and (x.size == 1 or (x == x.flat[0]).all()) for x in (whole, part)):
             eps = float(jnp.finfo(part.dtype).eps) if is_float(part) else 1e-9
-            numbers = (float(x.flat[0].real) for x in (whole, part))
-            scale = find_number_scale(*numbers, self.num_parts, eps)
+            in_whole, in_part = (float(x.flat[0].real) for x in (whole, part))
+            scale = find_number_scale(in_whole, in_part, self.num_parts, eps)
             return Relation(assumed.form, scale, origin=path if scale not in (None, ONE) else ())
         if whole.shape == part.shape and whole.tobytes() == part.tobytes():
             return Relation()
