@@ -221,13 +221,13 @@ def test_plans_that_leave_devices_idle_name_the_batch():
     batch = make_batch(3, 5)
     message = r"dim 0 \(size 3\) of '(batch/)?weather'; if that is wrong, pass sample_dims="
     with pytest.warns(jdml.PerformanceWarning, match=message):
-        plan(make_step(forecast_loss, {"data": 8}), batch)
+        make_step(forecast_loss, {"data": 8}).lower(WEIGHTS, batch)
     with pytest.warns(jdml.PerformanceWarning, match=message):
         make_trainer(batch, mesh={"data": 8})[0].lower()
     console = Console(record=True, width=400)
-    plan(make_step(forecast_loss, {"model": "auto"}, console=console), batch)
+    make_step(forecast_loss, {"model": "auto"}, console=console).lower(WEIGHTS, batch)
     assert re.search(message, console.export_text())
-    plan(jdml.jit(forecast_loss, console=console), batch)
+    jdml.jit(forecast_loss, console=console).lower(WEIGHTS, batch)
     assert re.search(message, console.export_text())
 
 
