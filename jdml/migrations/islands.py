@@ -29,6 +29,19 @@ def migrate_spec(fields: Fields) -> Fields:
     return {**sizes, "digest_format": 1, **fields}
 
 
+def drop_later_defaults(model: Fields, defaults: Fields, rope_defaults: Fields) -> Fields:
+    """Omits the fields of a model that the first stores lack, where they have their defaults."""
+
+    def drop(fields: Fields, defaults: Fields, first_added: str) -> Fields:
+        added = list(defaults)[list(defaults).index(first_added) :]
+        return {name: x for name, x in fields.items() if name not in added or x != defaults[name]}
+
+    model = drop(model, defaults, "parts")
+    if model["rope_scaling"]:
+        model["rope_scaling"] = drop(model["rope_scaling"], rope_defaults, "beta_fast")
+    return model
+
+
 def migrate_record(fields: Fields, spec: Fields, num_parts: int) -> Fields:
     """Migrates the record of a round."""
     format, round = fields.get("format", 1), fields["round"]

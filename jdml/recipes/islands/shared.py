@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from jdml.islands.job.records import to_json
+from jdml.migrations.islands import drop_later_defaults
 from jdml.models import TransformerConfig
 from jdml.models.transformer.config import config_of
 from jdml.models.transformer.rotary import RopeScaling
@@ -76,24 +77,10 @@ def shared_settings(job: Job[Any], stored: Mapping[str, Any] | None) -> dict[str
 
 
 def common_fields(shape: dict[str, Any]) -> dict[str, Any]:
-    """The fields of a model that all islands must have in common.
-
-    Fields added in later releases are omitted at their defaults, because older stores lack them.
-    """
-
-    def drop_new_defaults(
-        fields: dict[str, Any], default_config: Any, first_added: str
-    ) -> dict[str, Any]:
-        """Drops the fields from ``first_added`` onward that have their default values."""
-        defaults = json.loads(to_json(default_config))
-        added = list(defaults)[list(defaults).index(first_added) :]
-        return {name: x for name, x in fields.items() if name not in added or x != defaults[name]}
-
-    common = drop_new_defaults(shape, TransformerConfig(), "parts")
-    if common["rope_scaling"]:
-        common["rope_scaling"] = drop_new_defaults(
-            common["rope_scaling"], RopeScaling(1.0), "beta_fast"
-        )
+    """The fields of a model that all islands must have in common."""
+    defaults = json.loads(to_json(TransformerConfig()))
+    rope_defaults = json.loads(to_json(RopeScaling(1.0)))
+    common = drop_later_defaults(shape, defaults, rope_defaults)
     return {name: x for name, x in common.items() if name not in _OWN_FIELDS}
 
 
