@@ -8,6 +8,7 @@ from pathlib import Path
 from jdml._internals.debugging import hide_frames, remove_hidden_frames
 from jdml.tracing.walk import is_user_file
 
+_PACKAGE = Path(__file__).parents[2]
 # The code between the call of a step and the user's functions. Models and methods stay visible.
 _HIDDEN = (
     "compiler/costs",
@@ -22,7 +23,7 @@ _HIDDEN = (
     "tracing/call.py",
     "tracing/rule_results.py",
     "train/step",
-    "trainer/user_mesh",
+    "train/task/user_mesh",
 )
 
 
@@ -34,7 +35,7 @@ def hide_own_frames() -> None:
     differ from one trace of the step to the next.
     """
     for path in _HIDDEN:
-        hide_frames(Path(__file__).parents[1] / path)
+        hide_frames(_PACKAGE / path)
 
 
 def with_short_tracebacks[**Parameters, Result](

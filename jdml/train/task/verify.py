@@ -205,7 +205,7 @@ class TrainerUnderTest(StepUnderTest):
 
     def _save_memory(self, loss_fn: Any) -> Any:
         num_chunks = 64 if self._plan.num_chunks.value > 1 else 1
-        return apply_all_savings(loss_fn, first_device(self.mesh), num_chunks)
+        return apply_all_savings(loss_fn, first_device(self._plan.mesh.value), num_chunks)
 
     def _build_step(
         self,

@@ -102,8 +102,14 @@ def compilation_context(mesh: Mesh, is_attached: bool) -> contextlib.AbstractCon
 def count_device_bytes(tree: PyTree) -> int:
     """Returns the per-device bytes of a tree of arrays or abstract arrays.
 
-    It omits PRNG keys, and arrays in host memory.
+    It omits PRNG keys, and arrays in host memory. An array without a sharding is replicated.
     """
-    leaves = [x for x in jax.tree.leaves(tree) if not jnp.issubdtype(x.dtype, jax.dtypes.prng_key)]
-    leaves = [x for x in leaves if x.sharding.memory_kind != "pinned_host"]
-    return sum(math.prod(x.sharding.shard_shape(x.shape)) * x.dtype.itemsize for x in leaves)
+    total = 0
+    for x in jax.tree.leaves(tree):
+        if jnp.issubdtype(x.dtype, jax.dtypes.prng_key):
+            continue
+        if x.sharding is None:
+            total += x.size * x.dtype.itemsize
+        elif x.sharding.memory_kind != "pinned_host":
+            total += math.prod(x.sharding.shard_shape(x.shape)) * x.dtype.itemsize
+    return total

@@ -146,7 +146,8 @@ def check_batch(
     if accumulate > 1:
         factors.append(f"{accumulate} micro-batches")
     if shards_per_worker > 1:
-        factors.append(f"{shards_per_worker} devices on axes {batch_axes}")
+        used_axes = tuple(axis for axis in batch_axes if mesh.shape[axis] > 1)
+        factors.append(f"{shards_per_worker} devices on axes {used_axes}")
     if not jax.tree.leaves(batch):
         raise ValueError("step: the batch has no leaves.")
     leaves = leaves_with_paths(batch)
