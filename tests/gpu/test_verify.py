@@ -136,7 +136,7 @@ def test_a_trainer_is_verified_on_512_tokens(monkeypatch):
         return ReferenceInputs(held.params, batch, others, {}, {}), outcome
 
     monkeypatch.setattr(trainer_verify.TrainerUnderTest, "_run_step", run_on_shapes)
-    monkeypatch.setattr(trainer_verify, "_get_live_state", lambda _: held)
+    monkeypatch.setattr(type(state), "read_train_state", lambda _: held)
     run, _, memory = fit(trainer_verify.TrainerUnderTest(state, make_batch(512)), budget)
     assert run.not_compared == ["the updated weights, for lack of memory"]
     print(f"Trainer: {memory.peak / 1e9:.1f} GB per GPU")

@@ -10,7 +10,7 @@ import pytest
 
 from benchmarks.zoo import ZOO
 from jdml.aggregate import mean_gradients
-from jdml.kernels.attention import whole
+from jdml.kernels.attention import backends
 from jdml.models.attention import dot_product_attention
 from jdml.rewrite import explain_attention, fuse_attention
 from jdml.sharding import infer_specs, jit_step, make_mesh, scan_layers, shard
@@ -49,13 +49,13 @@ def after_one_step():
 @pytest.fixture
 def shapes_on_a_device(monkeypatch):
     """The shapes of the queries for which attention is lowered."""
-    shapes, loop_tile = set(), whole.loop_tile
+    shapes, loop_tile = set(), backends.loop_tile
 
     def recording(platform, arrays):
         shapes.add(arrays[0].shape)
         return loop_tile(platform, arrays)
 
-    monkeypatch.setattr(whole, "loop_tile", recording)
+    monkeypatch.setattr(backends, "loop_tile", recording)
     return shapes
 
 

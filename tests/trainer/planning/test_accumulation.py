@@ -10,10 +10,10 @@ import pytest
 
 import jdml
 from jdml.aggregate import mean_gradients
-from jdml.compiler.analysis.totals import roles
 from jdml.compiler.costs.traced.activations import ActivationMemory
 from jdml.compiler.gradient_passes.accumulation.split import CutReport
 from jdml.sharding.programs.memory import peak_bytes
+from jdml.train.task import declaration
 from tests.support.plans import identify, plan_of, step_of
 from tests.support.sharded import assert_trainer_split
 from tests.trainer.large_batch import (
@@ -143,7 +143,7 @@ def test_a_kept_plan_gives_no_micro_batches_to_a_loss_that_they_change(
     if is_noticed:
         assert identify(first) != identify(second)
     else:  # the step's own trace proves them again
-        monkeypatch.setattr(roles, "fingerprint", lambda *_, **__: "equal")
+        monkeypatch.setattr(declaration, "fingerprint", lambda *_, **__: "equal")
     first.save(tmp_path)
     assert plan_of(first).has_chosen_micro_batches
     with pytest.raises(ValueError, match="Micro-batches would change the result"):
