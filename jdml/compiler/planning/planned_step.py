@@ -30,6 +30,10 @@ class LowerableStep(Protocol):
     """A step that can be lowered from shapes alone. Its first call reuses the compiled program."""
 
     @property
+    def caller(self) -> str:
+        """The name with which its errors begin."""
+
+    @property
     def policy(self) -> MemoryPolicy:
         """Its memory savings."""
 

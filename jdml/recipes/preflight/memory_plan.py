@@ -88,6 +88,7 @@ class _DecoderStep:
 
     lower_with: Callable[[MemoryPolicy], jax.stages.Lowered]
     policy: MemoryPolicy
+    caller = "Trainer"
     xla_options = None  # Its Trainer has them.
 
     def with_policy(self, policy: MemoryPolicy) -> _DecoderStep:

@@ -41,6 +41,7 @@ class StepProgram[FunctionT: StepFunction]:
 
     def __init__(self, layout: StepLayout[FunctionT], policy: MemoryPolicy) -> None:
         self.layout = layout
+        self.caller = layout.caller
         self.policy = policy
         self.mesh = layout.mesh.value
         if platform(self.mesh) == "tpu":

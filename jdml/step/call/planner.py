@@ -171,7 +171,7 @@ class StepPlanner[FunctionT: StepFunction]:
         """Raises ``ValueError`` in every process unless all would compile the same program."""
         if not self._are_hosts_compared:
             program = self.program
-            program.xla_options.check_hosts(program.layout.caller, lower or program.lower)
+            program.xla_options.check_hosts(program.caller, lower or program.lower)
             self._are_hosts_compared = True
 
     def check(self, lower: Callable[[], jax.stages.Lowered] | None = None) -> None:

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 
 import jax
 from flax import nnx
+from jax.extend.core import Literal
 
 from jdml._typing import PyTree
 from jdml.compiler.analysis.batch_splitting.forms import SplitDim
@@ -24,6 +25,7 @@ from jdml.compiler.analysis.batch_splitting.relations import (
     Cause,
     Obstacle,
     Relation,
+    Scale,
 )
 from jdml.runtime.warn import log_once_per_job
 from jdml.sharding.batches.counts import split_count
@@ -137,7 +139,7 @@ def _judge_results(
 ) -> list[AveragingDifference]:
     """Returns at most one difference for each leaf of the loss, the metrics and the model state."""
     variables = part.jaxpr.outvars
-    producers = {x: (equation,) for equation in part.jaxpr.eqns for x in equation.outvars}
+    producers = {id(x): (equation,) for equation in part.jaxpr.eqns for x in equation.outvars}
     loss, (metrics, state) = part.rebuild(list(map(_Result, relations, variables)))
     # A loss may report a count, such as its number of tokens, which weights the average.
     metrics, count = split_count(metrics)
@@ -146,6 +148,8 @@ def _judge_results(
     differences = []
     for path, result in leaves_with_paths(results, is_leaf=_is_leaf):
         if not isinstance(result, _Result) or is_prng_key(result.variable.aval):
+            continue
+        if setup.worker_axes and path.startswith("metrics") and _counts_workers(result):
             continue
         relation = result.relation
         is_state = path.startswith("state")
@@ -158,7 +162,8 @@ def _judge_results(
             elif setup.is_sequential and not (obstacle or (is_incremented and not relation.scale)):
                 obstacle = Obstacle(Cause.UPDATED, ())
         if obstacle:
-            obstacle = obstacle._replace(path=obstacle.path or producers.get(result.variable, ()))
+            producer = producers.get(id(result.variable), ())  # A literal has none, and no hash.
+            obstacle = obstacle._replace(path=obstacle.path or producer)
             differences.append(AveragingDifference(path, obstacle, is_sum))
     return differences
 
@@ -166,6 +171,11 @@ def _judge_results(
 class _Result(NamedTuple):
     relation: Relation
     variable: Any
+
+
+def _counts_workers(result: _Result) -> bool:
+    """Checks for a number such as ``axis_size``, which a part has in place of the whole's 1."""
+    return isinstance(result.variable, Literal) and result.relation.scale == Scale(parts=1)
 
 
 def _is_leaf(node: Any) -> bool:

@@ -66,7 +66,7 @@ def measure(
         return lowering
     step = build()
     if step.xla_options is not None:
-        step.xla_options.check_hosts(options.caller, step.lower)
+        step.xla_options.check_hosts(step.caller, step.lower)
     with _attempt(mesh) as compiling:
         measured = _compile(step.lower, mesh, options, limit_bytes, needs_time)
         compiling.measurement, compiling.executable = measured
