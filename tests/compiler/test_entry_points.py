@@ -55,11 +55,11 @@ def flatten(weights):
 
 
 def is_comparable(name, setup):
-    """Leaves out the pairs for which the entry points differ by design; see the last tests."""
+    """Leaves out the pairs that an entry point refuses."""
     if setup == "accumulate":
         return name not in ("resnet", "graph")
     if setup == "feedback":
-        return name not in MIXING
+        return name == "clip" or name not in MIXING
     return (name, setup) != ("graph", "admm")  # Its edges index the nodes of the whole batch.
 
 
@@ -95,16 +95,7 @@ def test_both_entry_points_agree(name, setup):
         assert least <= jit_costs[kind] / cost <= most, kind
 
 
-def test_inexact_micro_batches_are_an_error():
-    model = ZOO["resnet"]()
-    with pytest.raises(ValueError, match=r"statistic of the batch.*loss_per_part=True"):
-        InTrainer(model, SETUPS["accumulate"])
-    with pytest.raises(ValueError, match="accumulate=2 would change the result"):
-        InJit(model, SETUPS["accumulate"])
-
-
-def test_only_the_trainers_synchronous_workers_share_one_loss():
-    model = ZOO["clip"]()
-    InTrainer(model, SETUPS["feedback"])
-    with pytest.raises(ValueError, match=r"zoo/images\.py:\d+"):
-        InJit(model, SETUPS["feedback"])
+@pytest.mark.parametrize("entry_point", [InTrainer, InJit])
+def test_inexact_micro_batches_are_an_error(entry_point):
+    with pytest.raises(ValueError, match=r"accumulate=2 would change the result.*loss_per_part"):
+        entry_point(ZOO["resnet"](), SETUPS["accumulate"])

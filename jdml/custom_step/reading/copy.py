@@ -157,6 +157,7 @@ class CopyProgram:
         work, computed, home = copy.work, copy.computed, copy.home
         leaves = frozenset().union(*(work.sources[index] for index in computed))
         self.sources = {leaf: copy.resting[leaf] for leaf in sorted(leaves)}
+        self.caller = copy.options.caller
         self._home = home
         plain = MemoryPolicy(is_optimized=False)
         self.xla_options = CompilerOptions(

@@ -101,6 +101,7 @@ LOSSES = {
     "edges of a pad": (lambda h, b: jnp.pad(h, ((0, 0), (1, 0)), "edge").mean(), None),
     "preference": (chosen_and_rejected, None),
     "time-major": (time_major, None),
+    "guarded size": (lambda h, b: jnp.sum(rows(h)) / jnp.maximum(len(h), 1), None),
     "masked": (
         lambda h, b: jnp.sum(rows(h) * b["mask"]) / jnp.maximum(b["mask"].sum(), 1),
         Cause.COUNT,

@@ -146,6 +146,8 @@ def find_scale(
         return scales[0] and scales[1] and scales[0].times(scales[1])
     if name == "div" and is_float(equation.outvars[0].aval):
         return scales[0] and scales[0].times(scales[1] or ONE, -1)
+    if name == "select_n" and not (scaled or any(scales[1:])):
+        return None
     if not scaled:
         keeps_zeros = name in ZERO_PRESERVING_PRIMITIVES or find_affine_operands(equation, [0])
         return None if keeps_zeros and not any(scales) else ONE
@@ -180,7 +182,11 @@ def find_guarded_count(name: str, operands: Sequence[Relation]) -> Scale | None:
     marked = list(map(_as_count, operands))
     if name not in _GUARDS or any(x.form or x.labels >= FROM_WEIGHTS for x in marked):
         return None
-    return next((x.scale for x in reversed(marked) if _is_count(x)), None)
+    if count := next((x.scale for x in reversed(marked) if _is_count(x)), None):
+        return count
+    # Without a mask, the count is a size.
+    is_size = name in ("max", "select_n") and any(x.scale == ONE_KTH for x in marked)
+    return ONE_KTH if is_size else None
 
 
 def _as_count(operand: Relation) -> Relation:
