@@ -48,7 +48,7 @@ def warned(text):
 
 
 def loss_fn(w, batch, key):
-    """Its loss is the mean of the rows, and it tells how many a worker got."""
+    """Its loss is the mean of the rows, and it tells how many there are."""
     return jnp.mean(batch) + 0 * jnp.sum(w), {"rows": jnp.float32(len(batch))}
 
 
@@ -77,7 +77,7 @@ def check_a_step_takes_equal_batches_once_or_joins_different_ones():
     def seen(batch):
         nonlocal state
         state, metrics = step(state, batch)
-        return float(metrics["loss"]), 4 * int(metrics["rows"])
+        return float(metrics["loss"]), int(metrics["rows"])
 
     assert seen(WHOLE) == (7.5, 8)
     assert seen(sharding.global_batch(OWN, MESH)) == (7.5, 8)
