@@ -49,6 +49,7 @@ class CustomStepUnderTest(StepUnderTest):
         self._plan_call = plan_call
         program, self._leaves = plan_call(batch or {})
         _ = program.traced  # The step gives its own warnings, which later traces omit.
+        self._program = program
         self._function = program.function
         signature = self._function.signature
         self._analysis = analysis = signature.layout.analysis
@@ -81,7 +82,7 @@ class CustomStepUnderTest(StepUnderTest):
         self, change_plan: Callable[[StepPlan], StepPlan], exchange: ExchangeCheck, limit: float
     ) -> StepRun:
         with without_warnings(), jax.set_mesh(None):
-            function = TappedFunction(self._function, change_plan)
+            function = TappedFunction(self._program, change_plan)
             copy = function.signature.copy
             inputs = self._leaves + (copy.make(self._leaves) if copy else [])
             lower = functools.partial(function.with_taps.lower, inputs)

@@ -16,6 +16,7 @@ from jax.sharding import Mesh
 
 from jdml.compiler.step_passes.overlap.barriers import OverlapSettings
 from jdml.compiler.step_plan import StepPlan
+from jdml.compiler.xla_options import CompilerOptions
 from jdml.custom_step.function import CustomFunction
 from jdml.custom_step.gradient_call import TracedLoss
 from jdml.custom_step.planned_gradient import Gradients, PlannedGradient
@@ -27,6 +28,7 @@ from jdml.custom_step.verify.taps import (
     mark,
     select,
 )
+from jdml.step.build.program import StepProgram
 from jdml.tracing.call import trace_call
 
 _TAPS = -1  # The taps are returned under an index that no result of the step has.
@@ -40,9 +42,13 @@ class TappedFunction(CustomFunction):
     """
 
     def __init__(
-        self, function: CustomFunction, change_plan: Callable[[StepPlan], StepPlan]
+        self, program: StepProgram[CustomFunction], change_plan: Callable[[StepPlan], StepPlan]
     ) -> None:
-        super().__init__(function.signature, function.policy, function.xla_options)
+        # The options are chosen again, because the verifier may retry without optimizations.
+        xla_options = CompilerOptions(
+            program.layout.choose_xla_options(program.policy), program.mesh
+        )
+        super().__init__(program.function.signature, program.policy, xla_options)
         self.untappable = find_untappable_sites(self._analysis)
         for site, gradient in enumerate(self.gradients):
             plan = change_plan(gradient.plan)

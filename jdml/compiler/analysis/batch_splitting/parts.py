@@ -166,7 +166,9 @@ class PartsProof:
             eps = float(jnp.finfo(part.dtype).eps) if is_float(part) else 1e-9
             in_whole, in_part = (float(x.flat[0].real) for x in (whole, part))
             scale = find_number_scale(in_whole, in_part, self.num_parts, eps)
-            return Relation(assumed.form, scale, origin=path if scale not in (None, ONE) else ())
+            if scale in (None, ONE):
+                return Relation(assumed.form, scale, magnitude=abs(in_part))
+            return Relation(assumed.form, scale, origin=path)
         if whole.shape == part.shape and whole.tobytes() == part.tobytes():
             return Relation()
         if assumed.form and not is_float(part):  # such as np.arange(len(x))
@@ -209,6 +211,8 @@ class PartsProof:
         name = get_primitive_name(equation)
         operands = rules.with_counts(name, operands)
         common = inherit(operands)
+        if name in ("broadcast_in_dim", "convert_element_type"):
+            common = common.replace(magnitude=operands[0].magnitude)
         labels = common.labels
         try:
             taken, forms = self._find_forms(operation, operands)

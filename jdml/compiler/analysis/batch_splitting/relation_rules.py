@@ -45,8 +45,11 @@ from jdml.tracing.walk import Atom, get_shape, is_float
 _POWERS = {"sqrt": 0.5, "rsqrt": -0.5, "square": 2, "sign": 0}
 _EXTREMES = ("abs", "clamp", "max", "min", "reduce_max", "reduce_min")
 _COMPARISONS = ("eq", "ne", "lt", "le", "gt", "ge")
-_GUARDS = ("add", "clamp", "max", "min", "select_n", *_COMPARISONS)
-"""The primitives that keep a count from being zero, as in ``maximum(count, 1)``."""
+_GUARDS = {"add": 1e-4, **dict.fromkeys(("max", "select_n", *_COMPARISONS), 1.0)}
+"""The primitives that keep a count from being zero, as in ``maximum(count, 1)``.
+
+With a larger number than the one here, they would also change a count that is not zero.
+"""
 
 _CAUSES = {
     OpKind.REDUCTION: Cause.STATISTIC,
@@ -181,6 +184,9 @@ def find_guarded_count(name: str, operands: Sequence[Relation]) -> Scale | None:
     """Returns the scale of a count that the operation keeps from being zero, or else None."""
     marked = list(map(_as_count, operands))
     if name not in _GUARDS or any(x.form or x.labels >= FROM_WEIGHTS for x in marked):
+        return None
+    values = marked[1:] if name == "select_n" else marked
+    if any(not x.is_scaled and x.magnitude > _GUARDS[name] for x in values):
         return None
     if count := next((x.scale for x in reversed(marked) if _is_count(x)), None):
         return count

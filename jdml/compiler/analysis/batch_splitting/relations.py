@@ -110,6 +110,7 @@ class Relation:
         form and the scale then describe only the terms.
       obstacle: The gravest obstacle before the array. After one, the other fields are assumptions.
       origin: The operation that has summed or scaled the array, for messages.
+      magnitude: The absolute value of a number that is equal on all parts; otherwise infinity.
     """
 
     form: ChunkForm = None
@@ -118,6 +119,7 @@ class Relation:
     base: str | None = None
     obstacle: Obstacle | None = None
     origin: tuple[JaxprEqn, ...] = dataclasses.field(default=(), compare=False)
+    magnitude: float = dataclasses.field(default=math.inf, compare=False)
 
     def replace(self, **changes: object) -> Relation:
         """Returns a copy with the given fields changed."""
