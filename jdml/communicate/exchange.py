@@ -13,6 +13,7 @@ its leaf is ignored.
 
 import dataclasses
 import functools
+import sys
 from collections.abc import Callable, Iterable, Set
 from typing import Any
 
@@ -211,13 +212,14 @@ def can_exchange_by_layer(codec: Compression) -> bool:
 
 def _select_stacks(tree: PyTree, codec: Compression, wire: Wire) -> list[set[str]]:
     """Returns the paths, for each scan, of the leaves to exchange layer by layer."""
-    if not wire.stacks or not can_exchange_by_layer(codec):
+    if not wire.stacks or not (wire.in_backward or can_exchange_by_layer(codec)):
         return []
     specs = dict(wire.specs)
     large = set()
     for path, leaf in leaves_with_paths(tree):
         shards_layers = any(specs.get(path, ())[:1])
-        if leaf.ndim > 1 and leaf.size >= len(leaf) * MIN_LAYER_ELEMENTS and not shards_layers:
+        is_large = leaf.ndim > 1 and leaf.size >= len(leaf) * MIN_LAYER_ELEMENTS
+        if (is_large or wire.in_backward) and not shards_layers:
             large.add(path)
     return [large & paths for paths in wire.stacks if not large.isdisjoint(paths)]
 
@@ -234,6 +236,8 @@ def _exchange_layers(
         # With a layer dim of size 1, the specs of the stacked leaves apply.
         layer, residual = jax.tree.map(lambda x: x[None], trees)
         layer_wire = dataclasses.replace(wire, key=key, cargo=None)
+        if wire.in_backward:  # On TPUs only one all-to-all can be in progress, so a layer gets one.
+            layer_wire = dataclasses.replace(layer_wire, bucket_elements=sys.maxsize)
         results = exchange_mean(layer, residual, axis, codec, topology, layer_wire)
         return jax.tree.map(lambda x: x[0], results)
 

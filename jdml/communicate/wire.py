@@ -108,6 +108,7 @@ class Wire:
         the two differ. It is empty in a trace that only tries out how to call the chain.
       stacks: For each scan over layers, the paths of its stacked gradients, if the step can overlap
         an exchange that goes layer by layer with that scan.
+      in_backward: Whether all of these gradients must go layer by layer, whatever their size.
     """
 
     key: jax.Array | None
@@ -134,6 +135,7 @@ class Wire:
         default=None, metadata={"static": True}
     )
     stacks: Stacks = dataclasses.field(default=(), metadata={"static": True})
+    in_backward: bool = dataclasses.field(default=False, metadata={"static": True})
 
 
 def note_new_params(wire: Wire | None, updates: PyTree, params: PyTree) -> None:

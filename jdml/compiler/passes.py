@@ -47,6 +47,7 @@ from jdml.compiler.loss_passes.ragged_dot.recompute import recompute_experts
 from jdml.compiler.loss_passes.remat import OthersPolicy, RematPolicy, remat_blocks
 from jdml.compiler.loss_passes.scans.rewrite import parallelize_scans
 from jdml.compiler.step_passes.overlap.barriers import OverlapSettings, with_barriers
+from jdml.compiler.step_passes.overlap.layer_updates import with_layer_updates
 from jdml.compiler.step_passes.overlap.scans import with_overlapped_scans
 from jdml.compiler.step_passes.whole_matrices.optimizer import MatrixSettings, with_whole_matrices
 from jdml.sharding.operations.gathered import QuantizationRequest
@@ -346,6 +347,7 @@ class StepSettings:
       expand_gradient_calls: Replaces the losses that ``jdml.jit`` has recorded with their
         gradients, which have had the first two lists of passes.
       overlaps_scans: Whether a scanned layer's gradients are sent during the next layer.
+      updates_layers: Whether they are also applied there, for ``make_step(in_backward=)``.
       overlap: How to move collectives into the backward pass.
       stack_layers: Makes the step take and return a pipeline's layers as stacked arrays.
     """
@@ -353,6 +355,7 @@ class StepSettings:
     matrices: MatrixSettings | None = None
     expand_gradient_calls: Callable[[Function], Function] | None = None
     overlaps_scans: bool = False
+    updates_layers: bool = False
     overlap: OverlapSettings | None = None
     stack_layers: Callable[[Function], Function] | None = None
 
@@ -381,6 +384,12 @@ def scan_overlap(step: Function, settings: StepSettings) -> Function:
     return with_overlapped_scans(step)
 
 
+def layer_updates(step: Function, settings: StepSettings) -> Function:
+    if not settings.updates_layers:
+        return step
+    return with_layer_updates(step)
+
+
 def overlap(step: Function, settings: StepSettings) -> Function:
     if settings.overlap is None:
         return step
@@ -392,6 +401,7 @@ STEP_PASSES = (
     whole_matrices,
     gradient_calls,
     scan_overlap,
+    layer_updates,
     overlap,
 )
 

@@ -242,13 +242,7 @@ class PlannedGradient:
             partial = constrain_on(self._mesh, partial, P(WORKERS, *spec))
             per_worker[position] = partial * self._mesh.shape[WORKERS]  # Their mean is the sum.
         region = WorkerRegion(self._mesh, WORKERS)
-        chain = WorkerChain(
-            in_backward=None,
-            after_backward=method,
-            region=region,
-            wire_specs=tuple(wire_specs),
-            one_message=OneMessage(),
-        )
+        chain = WorkerChain(method, region, tuple(wire_specs), OneMessage())
         # A random codec needs a key that all devices share, that changes in each step, and that a
         # resumed run reproduces. The bits of the loss provide one without any state.
         seed = jax.lax.bitcast_convert_type(loss.astype(jnp.float32), jnp.uint32)

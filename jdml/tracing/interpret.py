@@ -281,6 +281,7 @@ def trace_replacement(function: Callable[..., Any], equation: JaxprEqn) -> list[
         traced = jax.make_jaxpr(function)(*(x.aval for x in equation.invars)).jaxpr
     outer = (*equation.invars, *equation.outvars)
     substitutions = dict(zip((*traced.invars, *traced.outvars), outer, strict=True))
+    substitutions |= {x: Literal(value, x.aval) for x, value in get_constants(traced).items()}
     return [
         substitute_variables(x, substitutions).replace(source_info=equation.source_info)
         for x in traced.eqns

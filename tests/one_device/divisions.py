@@ -28,7 +28,7 @@ def refusals(case):
     """Patterns of the messages with which this case may be refused."""
     division = case.division
     found = []
-    if division.in_backward:
+    if division.in_backward and (division.has("stage") or division.accumulate > 1):
         found.append("in_backward does not work with")
     if division.has("stage") and case.config.attention == "ring":
         found.append("pipeline: .*attention='ring'")
@@ -138,7 +138,7 @@ def divided(case, batch):
         zero=division.zero,
         accumulate=division.accumulate,
         loss_per_part=bool(case.config.num_experts),  # Each part balances its own tokens.
-        mapping=division.mapping,
+        mapping=None if division.in_backward else division.mapping,
         frozen=case.frozen,
         in_backward=exchange if division.in_backward else None,
     )

@@ -33,8 +33,8 @@ SEEDS += [10067, 10079]  # the mixtures of Gemma 4 and Qwen3.5, with sharded exp
 SEEDS += [100207]  # fewer key heads than devices, with FSDP in a pipeline
 # A greedy set cover: these add most pairs of features that the seeds above lack.
 SEEDS += [1978, 2944, 3467, 4044, 6049, 6752]
-SEEDS += [37]  # in_backward
-REFUSED = [4, 45, 1414, 10085]  # these compare nothing, so they are not core cases
+SEEDS += [4, 123]  # in_backward, with FSDP and adapters, and with a sharded sequence
+REFUSED = [45, 1414, 10085]  # these compare nothing, so they are not core cases
 SEEDS += REFUSED
 if "SEEDS" in os.environ:
     SEEDS = sorted({*SEEDS, *range(*map(int, os.environ["SEEDS"].split(":")))})

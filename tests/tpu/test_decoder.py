@@ -71,7 +71,8 @@ def test_fsdp_and_tensor_parallelism():
 def test_int8_in_the_backward_pass():
     exchange = mean_gradients("data", error_feedback(int8()))
     lowered = lower({"data": 2}, presets.data_parallel(), SGD, in_backward=exchange)
-    assert kernels(lowered) == SPLASH | {"encode_blocks": 5}
+    # Two workers send one message: in the loop, for its last layer, and for the other weights.
+    assert kernels(lowered) == SPLASH | {"encode_blocks": 3}
 
 
 @only_on("v6e")

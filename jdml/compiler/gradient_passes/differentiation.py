@@ -59,9 +59,6 @@ class DifferentiatedLoss:
       loss_fn: A loss with a signature that ``make_step`` accepts.
       join: Merges trained and frozen parameters into the tree that ``loss_fn`` expects.
       takes_state: Whether ``loss_fn`` takes and returns the model state.
-      weighting_axis: A manual mesh axis, or None. If given, a loss with a count is multiplied by
-        ``count / mean count`` over this axis, so that its gradients are already weighted during the
-        backward pass (see ``worker_weighting.py``).
       rewrite: Transforms the loss before differentiation, as a function of the weights, the batch
         and other arguments; or None.
     """
@@ -69,7 +66,6 @@ class DifferentiatedLoss:
     loss_fn: Callable[..., tuple[jax.Array, Any]]
     join: Callable[[PyTree, tuple[jax.Array, ...]], PyTree]
     takes_state: bool
-    weighting_axis: WorkerAxis | None = None
     rewrite: LossRewrite | None = None
 
     def __call__(
@@ -118,8 +114,6 @@ class DifferentiatedLoss:
         if isinstance(count, jax.core.Tracer):
             count = jax.lax.stop_gradient(jnp.asarray(count, jnp.float32))
             metrics = with_count(metrics, count)
-            if self.weighting_axis is not None:
-                scaled = scaled * divide_by_count(count, jax.lax.pmean(count, self.weighting_axis))
         return scaled, (loss, metrics, model_state)
 
 

@@ -25,7 +25,6 @@ from jdml.compiler.gradient_passes.quantized_fsdp.marks import WeightMark, mark_
 from jdml.compiler.loss_passes.calls import with_rewritten_jaxpr
 from jdml.compiler.stages.staged_loss import StagedLoss
 from jdml.sharding.operations.gathered import QuantizationRequest
-from jdml.sharding.operations.layer_scan import is_scan_overridden
 from jdml.tracing.interpret import evaluate
 
 
@@ -48,7 +47,7 @@ def quantize_fsdp[Function: Callable[..., Any]](
 
     Raises:
       ValueError: a codec is sparse, keeps a state or draws random numbers, or the loss is a
-        pipeline; or, when it is traced, the step has ``in_backward``.
+        pipeline.
 
     Warns:
       NoEffectWarning: when a step is compiled that sends nothing through the codec.
@@ -72,12 +71,6 @@ def with_quantization_marks[Function: Callable[..., Any]](
     """Returns ``loss_fn`` with each floating-point weight marked with ``request``."""
 
     def rewrite(jaxpr: Jaxpr, is_weight: list[bool]) -> Jaxpr:
-        if is_scan_overridden():
-            raise ValueError(
-                "quantize_fsdp does not work with in_backward, which takes over the scan of the "
-                "layers. Put the exchange first in the chain instead."
-            )
-
         def with_marks(*arguments: Any) -> list[Any]:
             inputs = list(arguments)
             positions = (position for position, flag in enumerate(is_weight) if flag)

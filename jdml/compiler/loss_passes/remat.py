@@ -32,7 +32,6 @@ from jdml.compiler.loss_passes.calls import with_rewritten_jaxpr
 from jdml.compiler.stages.staged_loss import StagedLoss
 from jdml.kernels.attention.form import KEPT
 from jdml.runtime.warn import log_once_per_job
-from jdml.sharding.operations.layer_scan import is_scan_overridden
 from jdml.tracing.dataflow import collect_inputs, filter_variables
 from jdml.tracing.interpret import bind
 from jdml.tracing.primitives import is_checkpoint
@@ -96,8 +95,7 @@ def remat_blocks[Function: Callable[..., Any]](
       others: The policy for the remaining layers; ``"none"`` leaves them unchanged.
 
     Raises:
-      ValueError: the fraction is not from 0 to 1, a policy is unknown, or the loss is a pipeline;
-        or, when it is traced, the step has ``in_backward``.
+      ValueError: the fraction is not from 0 to 1, a policy is unknown, or the loss is a pipeline.
     """
     check_number("remat_blocks", "fraction", fraction, most=1)
     check_choice("remat_blocks", "policy", policy, get_args(RematPolicy))
@@ -112,11 +110,6 @@ def remat_blocks[Function: Callable[..., Any]](
         refuse("remat_blocks", "loss_fn", loss_fn, "a function")
 
     def rewrite(jaxpr: Jaxpr, is_weight: list[bool]) -> Jaxpr:
-        if is_scan_overridden():
-            raise ValueError(
-                "remat_blocks does not work with in_backward, which takes over the scan of the "
-                "layers. Put jax.checkpoint around the layer that scan_layers gets instead."
-            )
         jaxpr = without_dead_code(jaxpr)  # The planner's fraction counts only live blocks.
         groups = find_remat_groups(jaxpr, is_weight)
         if not groups and not any(map(is_checkpoint, walk_equations(jaxpr))):

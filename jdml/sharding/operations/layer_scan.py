@@ -1,8 +1,4 @@
-"""A scan over stacked layers whose backward pass can be overridden by the training step.
-
-``make_step(..., in_backward=)`` uses this to exchange and apply the gradient of each layer during
-the backward pass. Everywhere else :func:`scan_layers` is ``jax.lax.scan``.
-"""
+"""A scan over stacked layers, which generation on a CPU replaces with a Python loop."""
 
 import contextlib
 from collections.abc import Callable, Iterator
@@ -19,7 +15,7 @@ ScanFn = Callable[[LayerFn, PyTree, PyTree, PyTree, int], tuple[PyTree, PyTree]]
 def plain_scan(
     layer: LayerFn, carry: PyTree, params: PyTree, xs: PyTree, unroll: int
 ) -> tuple[PyTree, PyTree]:
-    """Implements :func:`scan_layers` with ``jax.lax.scan`` and its standard backward pass."""
+    """Implements :func:`scan_layers` with ``jax.lax.scan``."""
     return jax.lax.scan(lambda carry, x: layer(carry, *x), carry, (params, xs), unroll=unroll)
 
 
@@ -34,7 +30,7 @@ def scan_layers(
     Args:
       layer: ``(carry, a layer's parameters, its slice of xs) -> (carry, y)``.
       carry: The input of the first layer.
-      params: Parameters with a leading dim of layers, exactly as passed to the loss function.
+      params: Parameters with a leading dim of layers.
       xs: Further inputs with a leading dim of layers, such as random keys.
       unroll: Number of layers in one iteration of the compiled loop.
 
@@ -42,11 +38,6 @@ def scan_layers(
       The last carry, and the stacked ``y``.
     """
     return _scan.get()(layer, carry, params, xs, unroll)
-
-
-def is_scan_overridden() -> bool:
-    """Checks whether the step being traced has replaced the implementation of ``scan_layers``."""
-    return _scan.get() is not plain_scan
 
 
 @contextlib.contextmanager

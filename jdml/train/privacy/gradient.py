@@ -47,7 +47,7 @@ def check_private_config(config: StepConfig, privacy: Privacy) -> None:
     may_abort = config.num_workers > 1 and len(non_worker_axes) > 1 and shards_examples
     reject_unsupported(
         {
-            "in_backward": config.in_backward is not None,
+            "in_backward": config.in_backward,
             "model_state": config.model_state is not None,
             "skip_not_finite": config.skip_not_finite,
             "a pipeline": config.is_pipeline,

@@ -15,7 +15,7 @@ from jdml._checks import check_choice, check_int
 from jdml._typing import FrozenSelector, PyTree
 from jdml.compiler.pipeline.pipeline import Pipeline
 from jdml.sharding.platforms import platform
-from jdml.sharding.trees.divisibility import count_shards, entry_to_axes
+from jdml.sharding.trees.divisibility import count_shards
 from jdml.sharding.trees.optimizer import OptimizerMemory, ZeroStage
 from jdml.step.build.gradients.config import GradientConfig
 from jdml.step.layout.offload import check_memory
@@ -71,7 +71,7 @@ class StepConfig(GradientConfig):
             )
         if self.local_steps and self.model_state == "mean":
             reject_local_steps("model_state='mean', which is averaged in every step; use 'local'")
-        if self.local_steps and self.in_backward is not None:
+        if self.local_steps and self.in_backward:
             reject_local_steps("in_backward, which exchanges gradients in every step; leave it out")
         if self.sample_dims != 0 and (
             isinstance(self.loss_fn, Pipeline) or self.privacy is not None
@@ -83,44 +83,18 @@ class StepConfig(GradientConfig):
             )
         if not self.workers:
             self._reject_worker_options()
-        if self.in_backward is not None and self.privacy is None:  # Privacy has its own message.
-            self._check_in_backward()
-
-    def _check_in_backward(self) -> None:
-        if not isinstance(self.in_backward, optax.GradientTransformation):
+        if self.in_backward and (self.accumulate > 1 or self.is_pipeline):
+            option = "a pipeline" if self.is_pipeline else "accumulate"
             raise ValueError(
-                f"make_step: in_backward={self.in_backward!r}; expected the result of "
-                "mean_gradients, and the rest of the chain as tx."
-            )
-        conflicts = {
-            "accumulate": self.accumulate > 1,
-            "zero": self.zero > 0,
-            "frozen": self.frozen is not None,
-            "a pipeline": self.is_pipeline,
-        }
-        if used := [name for name, is_used in conflicts.items() if is_used]:
-            raise ValueError(
-                f"make_step: in_backward does not work with {used[0]}, because the backward pass "
-                f"exchanges the gradients of each layer once. Leave {used[0]} out, or put the "
+                f"make_step: in_backward does not work with {option}, because the backward pass "
+                f"exchanges the gradients of each layer once. Leave {option} out, or put the "
                 "exchange into tx."
-            )
-        workers = entry_to_axes(self.workers)
-        other_axes = [axis for axis, n in self.mesh.shape.items() if n > 1 and axis not in workers]
-        if other_axes or self.mapping == "vmap":
-            what = (
-                f"mesh axes {other_axes} in addition to the workers'"
-                if other_axes
-                else "mapping='vmap'"
-            )
-            raise ValueError(
-                f"make_step: in_backward does not work with {what}, because it needs a region that "
-                "is manual over the whole mesh. Put the exchange into tx."
             )
 
     def _reject_worker_options(self) -> None:
         given = {
             "mapping": self.given_mapping is not None,
-            "in_backward": self.in_backward is not None,
+            "in_backward": self.in_backward,
             "local_steps": self.local_steps,
             "model_state='local'": self.model_state == "local",
             "Privacy(per_worker=True)": self.privacy is not None and self.privacy.per_worker,

@@ -31,7 +31,7 @@ from jdml.sharding.batches.counts import multiply_by_weight, split_count
 from jdml.sharding.batches.samples import make_batch_spec, resolve_sample_dims
 from jdml.sharding.operations.gathered import warn_of_unused_codec
 from jdml.sharding.user_mesh.roles import UserMesh
-from jdml.step.build.gradients.in_backward import InBackwardGradient, OptimizerLayout
+from jdml.step.build.gradients.in_backward import InBackwardGradient
 from jdml.step.build.gradients.interface import GradientInputs, Gradients, WeightLayout
 from jdml.step.build.gradients.loss_gradient import LossGradient
 from jdml.step.build.gradients.per_worker import WorkerGradient
@@ -58,7 +58,7 @@ from jdml.train.step.step_number import with_step_number
 from jdml.train.step.update import apply_gradients, combine_workers
 from jdml.train.step.validate import check_batches
 
-StepGradient = WorkerGradient | InBackwardGradient | PrivateGradient
+StepGradient = WorkerGradient | PrivateGradient
 
 _STATE_KINDS = TrainState(
     step="other state",
@@ -164,6 +164,7 @@ class UpdateFunction:
             stack_layers=stacking.stacked_step if stacking else None,
             matrices=matrices,
             overlaps_scans=config.overlaps_scans,
+            updates_layers=config.in_backward,
             overlap=OverlapSettings(bool(config.workers)) if self._can_overlap else None,
         )
         single_step = run_step_passes(functools.partial(self.step), settings)
@@ -247,7 +248,6 @@ class UpdateFunction:
             LossWeights(unwrap_lookahead(state.params), frozen, model_state),
             batch,
             key=jax.random.fold_in(state.key, state.step),
-            optimized=(state.params, state.opt_state),
         )
 
     def _run_before_step(self, params: PyTree, model_state: PyTree) -> PyTree:
@@ -310,7 +310,7 @@ class UpdateFunction:
             partial_axes=(),
             may_share_loss=False,
             warns_of_uneven_batch=False,
-            in_backward=None,
+            in_backward=False,
             privacy=None,
             loss_per_part=config.loss_per_part or config.privacy is not None,
         )
@@ -376,14 +376,8 @@ def _choose_gradient(config: StepConfig, layout: StateShardings) -> StepGradient
     )
     if config.privacy is not None:
         return PrivateGradient(config, weights, config.privacy, layout.scales_loss)
-    if config.in_backward is not None:
-        optimizer = OptimizerLayout(
-            layout.traced.chain,
-            flags=(flags.params, flags.opt_state),
-            shardings=layout.opt_shardings,
-            may_update_early=config.optimizer_memory == "device" and not config.skip_not_finite,
-        )
-        return InBackwardGradient(config, weights, optimizer)
+    if config.in_backward:
+        return InBackwardGradient(config, weights)
     has_plain_optimizer = layout.traced.plain_axes == config.worker_axes
     return WorkerGradient(config, weights, prefers_shared_loss=has_plain_optimizer)
 

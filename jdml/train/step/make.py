@@ -16,7 +16,7 @@ import jax
 import optax
 from jax.sharding import Mesh
 
-from jdml._checks import check_int
+from jdml._checks import check_int, refuse
 from jdml._typing import FrozenSelector, PyTree
 from jdml.compiler.xla_options import check_compiler_options
 from jdml.sharding import Rules
@@ -158,9 +158,8 @@ def make_step(
         compression, and checkpoints, are the same as with ``optax.chain(in_backward, tx)``. With
         compression, each layer is compressed separately. If ``tx`` works element by element, it
         updates each layer at once, and the gradients of all layers are never stored. The loss must
-        scan its layers with :func:`jdml.sharding.scan_layers`, as ``Transformer`` does, and only
-        the workers' mesh axes may be larger than 1. It does not work with ``accumulate``, ``zero``,
-        ``frozen``, loss scaling or ``power_sgd``.
+        run its layers in one scan that ``vmap`` can trace, as ``Transformer`` does. It does not
+        work with ``accumulate``, a pipeline, loss scaling or ``power_sgd``.
       local_steps: Leaves out the step's own all-reduce, so that workers communicate only in the
         rounds of ``tx``, as in ``average_params(every=500)``. States and checkpoints are the same.
         Metrics that differ between workers keep a leading worker dim; ``step.mean_metrics`` and
@@ -189,7 +188,7 @@ def make_step(
       diagnostics: Adds the metrics ``grad_norm``, before ``tx``, and the ``learning_rate`` of
         ``optax.inject_hyperparams``, unless the loss or ``tx`` reports them. Workers give the mean
         of their norms, as ``worker_grad_norm`` if they average their gradients afterwards. No
-        norm is reported with ``privacy`` or ``in_backward``.
+        norm is reported with ``privacy``.
 
     Returns:
       ``(init_state, step)``. The batch of ``step`` is a pytree of global arrays, placed on devices
@@ -202,7 +201,7 @@ def make_step(
         access the memory, specs use the worker axis, parameters are not floating-point, or the
         batch cannot be split among the workers or does not hold ``steps_per_call`` batches. Also,
         without ``loss_per_part``, if the loss has to be averaged and that would change a result:
-        BatchNorm in micro-batches, or on workers that cannot share a loss, as with ``in_backward``.
+        BatchNorm in micro-batches, or on workers that cannot share a loss, as with ``local_steps``.
 
     Warns:
       JdmlWarning: at the first step, if nothing is sharded over a mesh axis larger than 1, or if
@@ -211,6 +210,10 @@ def make_step(
     mesh = as_mesh("make_step", mesh)
     check_int("make_step", "steps_per_call", steps_per_call)
     workers, batch_axes = normalize_axes(workers, batch_axes)
+    if in_backward is not None:
+        if not isinstance(in_backward, optax.GradientTransformation):
+            refuse("make_step", "in_backward", in_backward, "the result of mean_gradients")
+        tx = optax.chain(in_backward, tx)
     config = StepConfig(
         loss_fn=loss_fn,
         loss_takes_state=model_state is not None,
@@ -229,7 +232,7 @@ def make_step(
         frozen=frozen,
         steps_per_call=steps_per_call,
         skip_not_finite=skip_not_finite,
-        in_backward=in_backward,
+        in_backward=in_backward is not None,
         local_steps=local_steps,
         privacy=privacy,
         constrain_activations=constrain_activations,

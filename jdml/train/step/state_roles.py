@@ -228,7 +228,7 @@ def _get_wire_specs(specs: PyTree) -> WireSpecs:
 
 
 def _check_chain(config: StepConfig, traced: TracedChain) -> None:
-    if config.in_backward is not None:
+    if config.in_backward:
         validate.check_exchange_state(traced.opt_state[0], traced.shapes)
     check_outermost(traced.opt_state)
     scales_loss = isinstance(traced.opt_state, DynamicLossScaleState)

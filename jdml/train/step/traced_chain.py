@@ -89,7 +89,7 @@ def trace_chain(config: StepConfig, shapes: PyTree, wire_specs: WireSpecs) -> Tr
     That takes a second for a few hundred leaves. Steps that exist at the same time and differ only
     in their loss, like the candidates of a ``Trainer``, therefore share the result.
     """
-    chain_id = id(config.tx), id(config.in_backward)
+    chain_id = id(config.tx), config.in_backward
     key = *chain_id, config.separate_models, config.region, jnp.result_type(float)
     traced = _TRACE_CACHE.get(key)
     if traced is None or not traced.is_valid_for(shapes, wire_specs):
@@ -99,7 +99,7 @@ def trace_chain(config: StepConfig, shapes: PyTree, wire_specs: WireSpecs) -> Tr
 
 def _trace_chain(config: StepConfig, shapes: PyTree, wire_specs: WireSpecs) -> TracedChain:
     tx = optax.with_extra_args_support(config.tx)
-    chain = WorkerChain(config.in_backward, tx, config.region, wire_specs, OneMessage())
+    chain = WorkerChain(tx, config.region, wire_specs, OneMessage(), config.in_backward)
     methods, inits = _list_methods(chain, shapes)
     plain_axes: tuple[str, ...] = ()
     has_method_on_only_axis = methods and len(config.worker_axes) == 1
@@ -107,7 +107,7 @@ def _trace_chain(config: StepConfig, shapes: PyTree, wire_specs: WireSpecs) -> T
         plain_axes = find_plain_axes(chain, shapes, config.worker_axes)
     if plain_axes:
         tx = with_mean_gradients(tx, plain_axes)
-        chain = dataclasses.replace(chain, after_backward=tx)
+        chain = dataclasses.replace(chain, tx=tx)
     opt_state, params_flags, opt_flags, reads_loss = _trace_state_and_flags(chain, shapes)
     lockstep = _find_lockstep(chain, shapes, params_flags)
     overridden = _check_order(chain, shapes, config) if methods else frozenset()
@@ -165,9 +165,7 @@ def _find_lockstep(chain: WorkerChain, shapes: PyTree, params_flags: PyTree) -> 
     def list_flags_along(axis: str) -> list[bool]:
         """Returns, for each trained parameter, whether it differs along this axis."""
         flags = params_flags
-        if chain.in_backward is not None:  # The backward pass has averaged over all workers.
-            flags = _flag_as_equal(params_flags)
-        elif len(axes) > 1 and any(jax.tree.leaves(params_flags)):
+        if len(axes) > 1 and any(jax.tree.leaves(params_flags)):
             # `params_flags` does not say along which of the axes a parameter differs.
             _, flags, _, _ = _trace_state_and_flags(chain, shapes, along=axis)
         trained_flags = filter_like_trainable(unwrap_lookahead(flags), unwrap_lookahead(shapes))

@@ -11,7 +11,6 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-import optax
 from jax.flatten_util import ravel_pytree
 from jax.sharding import PartitionSpec
 
@@ -97,11 +96,8 @@ def apply_gradients(
     """
     chain, flags = layout.traced.chain, layout.flags
     is_mean = result.form == "mean"
-    tx = None
-    if is_mean and chain.in_backward is not None:  # That part of the chain has already run.
-        tx = optax.chain(optax.identity(), chain.after_backward)
     run_chain = functools.partial(
-        chain.update, tx=tx, skip_ignored=tx is None, averaged=is_mean, stacks=result.stacks
+        chain.update, skip_ignored=True, averaged=is_mean, stacks=result.stacks
     )
 
     def update(*arguments: Any) -> tuple[PyTree, PyTree, Metrics]:
@@ -136,10 +132,6 @@ def apply_gradients(
         lacks_loss = config.privacy is not None and Failure.LACKS_LOSS_VALUE.matches(error)
         reject_unsupported({"a chain that reads the loss": lacks_loss})
         raise
-    if result.updated:  # The compiler removes the values that these replace.
-        leaves, structure = jax.tree.flatten((params, opt_state))
-        leaves = [result.updated.get(position, leaf) for position, leaf in enumerate(leaves)]
-        params, opt_state = jax.tree.unflatten(structure, leaves)
     return state._replace(params=params, opt_state=opt_state), result.metrics | means
 
 

@@ -49,6 +49,11 @@ def masked_in_chunks(h, batch):
     return total / jnp.where(count == 0, 1, count)
 
 
+def in_chunks_of_one_size(h, _):
+    chunks = jnp.moveaxis(h.reshape(len(h), -1, len(h) // 4), 2, 0)
+    return jax.lax.map(lambda chunk: jnp.sum(chunk**2), chunks).sum() / len(h)
+
+
 def recurrent(h, _):
     return jnp.mean(jax.lax.scan(lambda state, row: (jnp.tanh(state + row),) * 2, h[0] * 0, h)[1])
 
@@ -94,6 +99,7 @@ LOSSES = {
     "vmap": (lambda h, b: jax.vmap(lambda row, i: row[i])(h, b["labels"]).mean(), None),
     "weights": (lambda h, b: b["mask"] @ rows(h) / len(h), None),
     "chunks": (in_chunks, None),
+    "chunks of one size": (in_chunks_of_one_size, None),
     "map": (lambda h, b: (jax.lax.map(rows, h, batch_size=3) * b["mask"]).mean(), None),
     "slices": (lambda h, b: (rows(h[:4]).sum() + rows(h[4:]).sum()) / len(h), None),
     "experts": (by_expert, None),
@@ -155,7 +161,7 @@ LOSSES = {
 
 # These are right, but the proof has no rule for uneven pieces, or for indices that regroup.
 UNPROVED = dict.fromkeys(["map", "slices"], Cause.ORDER)
-UNPROVED |= dict.fromkeys(["experts", "counting sort"], Cause.UNKNOWN)
+UNPROVED |= dict.fromkeys(["experts", "counting sort", "chunks of one size"], Cause.UNKNOWN)
 
 
 def find_obstacle(loss, worker_axes=(), count=None):

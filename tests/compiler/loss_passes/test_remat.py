@@ -13,7 +13,7 @@ from flax import nnx
 from benchmarks.zoo import ZOO
 from jdml.aggregate import mean_gradients
 from jdml.rewrite import fuse_attention, remat_blocks
-from jdml.sharding import collectives, infer_specs, jit_step, make_mesh, scan_layers
+from jdml.sharding import collectives, infer_specs, jit_step, make_mesh
 from jdml.tracing.primitives import get_primitive_name, is_checkpoint
 from jdml.tracing.walk import walk_equations
 from jdml.train import PoissonSample, Privacy, make_step, with_count
@@ -257,16 +257,6 @@ def test_make_step_takes_the_same_step(loss_fn, options):
 
     found = stepped(remat_blocks(loss_fn, 0.5, others="dots"))
     assert_equal_trees(found, stepped(loss_fn))
-
-
-def test_an_exchange_in_the_backward_pass_is_refused():
-    def loss_fn(params, x, key):
-        return jnp.mean(scan_layers(lambda x, w, _: (layer(x, w), None), x, params)[0]), {}
-
-    mesh, exchange = make_mesh({"data": 8}), mean_gradients("data")
-    init_state, step = make_step(remat_blocks(loss_fn), optax.sgd(0.1), mesh, in_backward=exchange)
-    with pytest.raises(ValueError, match="does not work with in_backward"):
-        step.lower(init_state.abstract(weights(3, 4, 4)), weights(8, 4))
 
 
 @pytest.mark.slow

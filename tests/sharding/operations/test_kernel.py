@@ -115,7 +115,7 @@ def test_fusing_keeps_the_gradients_in_the_zoo():
 
 
 @pytest.mark.slow
-def test_in_backward_takes_a_fused_layer_and_names_it():
+def test_in_backward_takes_fused_attention():
     def layer(x, weights, _):
         heads = (x @ weights).reshape(*x.shape[:2], 2, -1)
         return jax.nn.dot_product_attention(heads, heads, heads).reshape(x.shape), None
@@ -129,7 +129,4 @@ def test_in_backward_takes_a_fused_layer_and_names_it():
         return step(init(params, 0), BATCH)[0].params
 
     plain = functools.partial(loss, layer)
-    with pytest.raises(ValueError, match=r"fuse_attention\(layer\)"):
-        one_step(fuse_attention(plain))
-    got = one_step(functools.partial(loss, fuse_attention(layer)))
-    np.testing.assert_allclose(got, one_step(plain), atol=1e-6)
+    np.testing.assert_allclose(one_step(fuse_attention(plain)), one_step(plain), atol=1e-6)

@@ -204,16 +204,6 @@ def test_a_chain_cannot_hold_an_explicit_array(mesh):
         make_step(loss_fn, optax.scale(jnp.ones(())), mesh).init.abstract(placed(mesh))
 
 
-def test_in_backward_refuses_an_explicit_loss():
-    def dense(w, x, key):
-        return jnp.mean(jnp.dot(x, w, out_sharding=P("data"))), {}
-
-    mesh = jax.make_mesh((8,), ("data",), axis_types=EXPLICIT[:1])
-    init_state, step = make_step(dense, optax.sgd(0.1), mesh, in_backward=mean_gradients("data"))
-    with pytest.raises(ValueError, match=r"needs Explicit axes.*in_backward"):
-        step.lower(init_state.abstract(WEIGHTS["up"][0]), WEIGHTS["table"])
-
-
 @pytest.mark.parametrize("kind", [AxisType.Explicit, AxisType.Auto])
 def test_refs_change_in_place(kind):
     def add_mean(w, x):

@@ -175,10 +175,18 @@ def compare_with_after(model, tx=ADAMW, exchange=EXACT, num_layers=3, **options)
         slow("two stacks", {}),
         slow("no gradient", {}),
         slow("in a loop", {}),
+        slow("twice", {}),
+        slow("also outside", {}),
         slow("one stack", {"num_layers": 1}),
         slow("one stack", {"workers": 1, "exchange": INT8}),
         slow("one stack", {"skip_not_finite": True}),
         slow("two stacks", {"tx": optax.lamb(0.01, eps=1e-3)}),
+        slow("one stack", {"tx": optax.inject_hyperparams(optax.sgd)(0.1, momentum=0.9)}),
+        slow("one stack", {"tx": optax.stateless_with_tree_map(lambda g, _: g / g.size)}),
+        slow("one stack", {"tx": optax.stateless_with_tree_map(lambda g, _: -0.1 * g[::-1])}),
+        slow("one stack", {"tx": optax.apply_if_finite(optax.adafactor(0.01), 3)}),
+        slow("one stack", {"optimizer_memory": "pinned_host", "diagnostics": True}),
+        slow("two stacks", {"frozen": "^gates$"}),
         slow("one stack", {"tx": optax.chain(ADAMW, average_params("data", every=2))}),
     ],
 )
@@ -198,10 +206,9 @@ def test_layers_of_whole_blocks_are_rounded_as_after_the_pass():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("model", ["twice", "also outside"])
-def test_layers_that_are_used_again_are_exchanged_after_the_pass(model):
-    with pytest.warns(UserWarning, match="more than once"):
-        compare_with_after(model)
+def test_a_scan_in_a_shard_map_is_exchanged_after_the_pass():
+    with pytest.warns(UserWarning, match="after the backward pass"):
+        compare_with_after("one stack", mapping="shard_map")
 
 
 @pytest.mark.slow
@@ -225,18 +232,16 @@ def test_the_same_bytes_are_sent_and_gradients_are_not_stored(exchange):
 @pytest.mark.filterwarnings("ignore:.*average_params exchanges weights")
 def test_what_cannot_go_into_the_backward_pass():
     loss_fn, params = own_loss("one stack"), own_params()
-    two, four = make_mesh({"data": 8}), make_mesh({"data": 4, "model": 2})
+    mesh = make_mesh({"data": 8})
     exact = mean_gradients("data")
 
-    def make(mesh=two, exchange=exact, **options):
+    def make(exchange=exact, **options):
         return make_step(loss_fn, optax.sgd(0.1), mesh, in_backward=exchange, **options)
 
-    with pytest.raises(ValueError, match="expected the result of mean_gradients"):
+    with pytest.raises(ValueError, match="the result of mean_gradients"):
         make(exchange=int8())
     with pytest.raises(ValueError, match="in_backward does not work with accumulate"):
         make(accumulate=2)
-    with pytest.raises(ValueError, match=r"mesh axes \['model'\]"):
-        make(four)
     for other in (mean_gradients("data", power_sgd(1)), average_params("data", every=2)):
         with pytest.raises(ValueError, match=r"a reducer|before the optimizer"):
             make(exchange=other)[0].abstract(params)

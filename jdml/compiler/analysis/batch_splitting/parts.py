@@ -257,6 +257,8 @@ class PartsProof:
     ) -> tuple[Sequence[ChunkForm], Sequence[ChunkForm]]:
         """Returns the forms of the operands, unless none is a slice, and those of the results."""
         whole, part, _, evaluator = operation
+        if any(map(_shrinks, (*whole.invars, *whole.outvars), (*part.invars, *part.outvars))):
+            raise ObstacleError(Cause.UNKNOWN)
         growing = list(map(_find_growing_dims, whole.outvars, part.outvars))
         if any(len(dims) > 1 for dims in growing):
             raise ObstacleError(Cause.PAIRS)
@@ -412,6 +414,12 @@ def assume(
 def _find_growing_dims(whole: Atom, part: Atom) -> list[int]:
     shapes = (getattr(atom.aval, "shape", ()) for atom in (whole, part))
     return [dim for dim, (large, small) in enumerate(zip(*shapes, strict=False)) if large != small]
+
+
+def _shrinks(whole: Atom, part: Atom) -> bool:
+    """Checks for a dim that is smaller in the whole batch, as in chunks of a fixed size."""
+    shapes = (getattr(atom.aval, "shape", ()) for atom in (whole, part))
+    return any(large < small for large, small in zip(*shapes, strict=False))
 
 
 def _outline(program: InlinedJaxpr) -> list[Any]:

@@ -4,10 +4,8 @@ Both run the jaxpr pass in ``fusion_pass``. This module validates their argument
 fusion is worthwhile. The Trainer uses the two variants at the end of the file.
 """
 
-import contextlib
-import functools
 from collections.abc import Callable
-from typing import Any, NoReturn, cast
+from typing import Any
 
 import jax
 from jax.extend.core import Jaxpr
@@ -21,7 +19,6 @@ from jdml.compiler.loss_passes.calls import with_rewritten_jaxpr
 from jdml.compiler.stages.staged_loss import StagedLoss
 from jdml.kernels.attention.backends import TILED
 from jdml.runtime.optimizing import is_optimizing
-from jdml.sharding.operations.layer_scan import is_scan_overridden, override_scan
 from jdml.sharding.platforms import first_device
 
 
@@ -59,8 +56,7 @@ def fuse_attention[Function: Callable[..., Any]](
         the loop over tiles. It then needs more memory.
 
     Raises:
-      ValueError: ``loss_fn`` is a pipeline, or scans over layers in a step with ``in_backward``. In
-        these cases, apply ``fuse_attention`` to the layer function.
+      ValueError: ``loss_fn`` is a pipeline; apply ``fuse_attention`` to its layer function.
     """
     if isinstance(loss_fn, StagedLoss):
         raise ValueError(
@@ -79,21 +75,7 @@ def fuse_attention[Function: Callable[..., Any]](
             on_report(AttentionReport.of(result.sites))
         return result.jaxpr
 
-    @functools.wraps(loss_fn)
-    def checked(*args: Any, **kwargs: Any) -> Jaxpr:
-        with (
-            override_scan(_reject_in_backward) if is_scan_overridden() else contextlib.nullcontext()
-        ):
-            return loss_fn(*args, **kwargs)
-
-    return cast(Function, with_rewritten_jaxpr(checked, rewrite))
-
-
-def _reject_in_backward(*_: Any) -> NoReturn:
-    raise ValueError(
-        "fuse_attention of a whole loss does not work with in_backward, which takes over the scan "
-        "of the layers. Pass fuse_attention(layer) to scan_layers instead."
-    )
+    return with_rewritten_jaxpr(loss_fn, rewrite)
 
 
 def explain_attention(

@@ -30,7 +30,6 @@ from jdml.compiler.loss_passes.chunking.regions import (
 )
 from jdml.compiler.loss_passes.chunking.slice_hoisting import hoist_slice
 from jdml.compiler.stages.staged_loss import StagedLoss
-from jdml.sharding.operations.layer_scan import is_scan_overridden
 from jdml.tracing.primitives import get_primitive_name
 from jdml.tracing.walk import describe_location, get_dtype, get_shape, get_size
 
@@ -91,8 +90,7 @@ def in_pieces[Function: Callable[..., Any]](loss_fn: Function, count: int = 16) 
         the same size.
 
     Raises:
-      ValueError: the count is not a positive integer, or the loss is a pipeline; or, when it is
-        traced, the step has ``in_backward``.
+      ValueError: the count is not a positive integer, or the loss is a pipeline.
     """
     check_int("in_pieces", "count", count)
     if isinstance(loss_fn, StagedLoss):
@@ -108,8 +106,6 @@ def chunk_and_report[Function: Callable[..., Any]](
     """Applies :func:`in_pieces`, and calls ``report`` with the huge arrays on every trace."""
 
     def rewrite(jaxpr: Jaxpr, is_weight: list[bool]) -> Jaxpr:
-        if is_scan_overridden():
-            raise ValueError("in_pieces does not work with in_backward; leave out one of them.")
         arguments = zip(jaxpr.invars, is_weight, strict=True)
         root = EditableJaxpr(jaxpr, [x for x, flag in arguments if not flag])
         report(list(_chunk_all_regions(root, count)))

@@ -23,6 +23,7 @@ Reading order:
 5. ``layer_reductions`` finds the reductions in a scan's body, and ``scans`` runs them in the loop
    of ``delayed_loop``.
 6. ``layer_exchanges`` first moves a codec's exchange into that body, with ``layer_slices``.
+7. ``layer_updates`` also moves the optimizer's update there, for ``make_step(in_backward=)``.
 
 ``regions`` splits a ``shard_map``, which is called a *region* here, for all of them.
 """

@@ -9,7 +9,7 @@ would leave the device idle. This loop runs it one iteration later, beside indep
         pending = compute(layer)
     stacks[last] = finish(pending)
 
-The pass in ``scans.py`` and ``make_step(in_backward=)`` both use it.
+The passes in ``scans.py`` and ``layer_updates.py`` both use it.
 """
 
 from collections.abc import Callable

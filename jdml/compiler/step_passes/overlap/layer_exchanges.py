@@ -11,7 +11,7 @@ The loops stay apart if a layer's exchange needs other layers, as after clipping
 """
 
 import functools
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import jax
@@ -37,18 +37,24 @@ Equations = list[JaxprEqn]
 
 def fuse_layer_exchanges(program: InlinedJaxpr) -> Equations:
     """Returns the program's equations, with each layer exchange in the scan of its gradients."""
-    equations: Equations = []
-    exchanges: list[dict[Var, int]] = []
-    for equation in program.equations:
-        *regions, rest = _split_off_exchanges(equation)
-        equations += [*regions, rest]
-        exchanges += map(_get_result_dims, regions)
+    equations, exchanges = split_off_exchanges(program)
     for results in exchanges:
         equations = remove_dead_code(_fuse(equations, results), program.outputs)
     return equations
 
 
-def _split_off_exchanges(equation: JaxprEqn) -> Equations:
+def split_off_exchanges(program: InlinedJaxpr) -> tuple[Equations, list[dict[Var, int]]]:
+    """Gives each layer exchange an equation; also returns their results with the layer dims."""
+    equations: Equations = []
+    exchanges: list[dict[Var, int]] = []
+    for equation in program.equations:
+        *regions, rest = _split_region(equation)
+        equations += [*regions, rest]
+        exchanges += map(_get_result_dims, regions)
+    return equations, exchanges
+
+
+def _split_region(equation: JaxprEqn) -> Equations:
     """Returns a ``shard_map`` for each layer exchange in the workers' one, and one for the rest."""
     if get_op_kind(equation) is not OpKind.SHARD_MAP:
         return [equation]
@@ -76,12 +82,9 @@ def _get_result_dims(region: JaxprEqn) -> dict[Var, int]:
 
 def _fuse(equations: Equations, wanted: dict[Var, int]) -> Equations:
     """Computes the ``wanted`` arrays in the scan that they depend on, if that is possible."""
-    inputs = LayerSlice(equations, wanted).sliced_inputs
-    scans = [x for x in equations if get_op_kind(x) is OpKind.SCAN]
-    scan = next((x for x in reversed(scans) if not inputs.keys().isdisjoint(x.outvars)), None)
-    if scan is None or not _can_run_in(scan, equations, wanted):
+    if (scan := find_layer_scan(equations, wanted)) is None:
         return equations
-    equations, sums = _split_sums_over_layers(scan, equations)
+    equations, sums = split_sums_over_layers(scan, equations)
     wanted = wanted | sums
     layer = LayerSlice(equations, wanted)
     sliced = [x for x in layer.sliced_inputs if x not in scan.outvars]
@@ -94,6 +97,25 @@ def _fuse(equations: Equations, wanted: dict[Var, int]) -> Equations:
     return [*before, *trace_replacement(run, fused), *after]
 
 
+def find_layer_scan(equations: Equations, wanted: dict[Var, int]) -> JaxprEqn | None:
+    """Returns the scan in which each iteration could compute one layer of the ``wanted`` arrays."""
+    inputs = LayerSlice(equations, wanted).sliced_inputs
+    scans = [x for x in equations if get_op_kind(x) is OpKind.SCAN]
+    scan = next((x for x in reversed(scans) if not inputs.keys().isdisjoint(x.outvars)), None)
+    return scan if scan and _can_run_in(scan, equations, wanted) else None
+
+
+def find_layer_dim(
+    scan: JaxprEqn, equations: Equations, variable: Var, dims: Iterable[int]
+) -> int | None:
+    """Returns the first of ``dims`` along which the scan could compute an array, or None."""
+    for dim in dims:
+        has_all_layers = get_shape(variable)[dim] == scan.params["length"]
+        if has_all_layers and _can_run_in(scan, equations, {variable: dim}):
+            return dim
+    return None
+
+
 def _can_run_in(scan: JaxprEqn, equations: Equations, wanted: dict[Var, int]) -> bool:
     """Checks that a layer of ``wanted`` needs that layer's results of the scan, and no others."""
     layer = LayerSlice(equations, wanted)
@@ -104,7 +126,7 @@ def _can_run_in(scan: JaxprEqn, equations: Equations, wanted: dict[Var, int]) ->
     return bool(own) and find_dependents(equations, scan.outvars).isdisjoint(others)
 
 
-def _split_sums_over_layers(
+def split_sums_over_layers(
     scan: JaxprEqn, equations: Equations
 ) -> tuple[Equations, dict[Var, int]]:
     """Splits sums over a scan's results, as for their norm, into a sum per layer and the total.
@@ -133,11 +155,7 @@ def _find_summed_layer_dim(scan: JaxprEqn, equations: Equations, equation: Jaxpr
     if get_primitive_name(equation) != "reduce_sum" or len(equation.params["axes"]) < 2:
         return None
     (operand,) = filter_variables(equation.invars)
-    for dim in equation.params["axes"]:
-        has_all_layers = get_shape(operand)[dim] == scan.params["length"]
-        if has_all_layers and _can_run_in(scan, equations, {operand: dim}):
-            return dim
-    return None
+    return find_layer_dim(scan, equations, operand, equation.params["axes"])
 
 
 def _sum_twice(axes: Sequence[int], layer_dim: int, x: jax.Array) -> jax.Array:

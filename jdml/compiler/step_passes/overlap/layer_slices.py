@@ -10,11 +10,13 @@ apply::
 The result of any other operation is an input, which the caller computes as a whole.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
+from itertools import compress
 from typing import Any, NamedTuple
 
 import jax
 from jax.extend.core import JaxprEqn, Var
+from jax.interpreters.partial_eval import dce_jaxpr
 
 from jdml.tracing.dataflow import collect_inputs, collect_outputs, find_needed_equations
 from jdml.tracing.dim_links import get_links_by_dim
@@ -48,6 +50,23 @@ def is_layer_exchange(equation: JaxprEqn) -> bool:
     return is_scan and LAYER_EXCHANGE_SCOPE in get_name_stack(equation)
 
 
+def without_results(equation: JaxprEqn, dropped: Container[Var]) -> JaxprEqn:
+    """Returns an equation that does not define these variables; a ``shard_map`` also shrinks."""
+    is_kept = [result not in dropped for result in equation.outvars]
+    if all(is_kept):
+        return equation
+    if get_op_kind(equation) is not OpKind.SHARD_MAP:
+        results = [Var(x.aval) if x in dropped else x for x in equation.outvars]
+        return equation.replace(outvars=results)
+    params = dict(equation.params)
+    params["jaxpr"], is_read = dce_jaxpr(params["jaxpr"], is_kept)
+    params["in_specs"] = tuple(compress(params["in_specs"], is_read))
+    params["out_specs"] = tuple(compress(params["out_specs"], is_kept))
+    operands = list(compress(equation.invars, is_read))
+    results = list(compress(equation.outvars, is_kept))
+    return equation.replace(invars=operands, outvars=results, params=params)
+
+
 class _SlicedEquation(NamedTuple):
     equation: JaxprEqn
     operand_dims: OperandDims
@@ -70,8 +89,11 @@ class LayerSlice:
         self._steps: list[_SlicedEquation] = []
         self.whole_inputs: list[Var] = []
         for equation in reversed(equations):
-            if all(result in self._dims for result in equation.outvars):
-                self._add(equation)
+            others = [result for result in equation.outvars if result not in self._dims]
+            if len(others) == len(equation.outvars):
+                continue
+            if not others or get_op_kind(equation) is OpKind.SHARD_MAP:
+                self._add(without_results(equation, others))
         self._steps.reverse()
         computed = set(collect_outputs(step.equation for step in self._steps))
         self.sliced_inputs = {x: dim for x, dim in self._dims.items() if x not in computed}
@@ -110,7 +132,7 @@ def _find_operand_dims(equation: JaxprEqn, result_dims: list[int]) -> OperandDim
         return [None if i < num_constants else 0 for i in range(len(equation.invars))]
     if len(result_dims) != 1 or not equation.invars:
         return None
-    if name in ("sharding_constraint", "pvary"):
+    if name in ("sharding_constraint", "pvary", "optimization_barrier"):
         return [*result_dims]
     if kind is not OpKind.ELEMENTWISE and name not in _SLICED_PRIMITIVES:
         return None

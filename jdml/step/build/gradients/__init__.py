@@ -8,7 +8,7 @@ per part                   ``LossGradient``        the mean over micro-batches w
 partial                    ``LossGradient``        one unreduced term of the gradient per worker
 scaled                     ``ScaledGradient``      any of these in float16, repeated on overflow
 per worker                 ``WorkerGradient``      one of the first three on each worker
-in the backward pass       ``InBackwardGradient``  the workers' mean, exchanged layer by layer
+in the backward pass       ``InBackwardGradient``  the same, to be exchanged layer by layer
 clipped and noised         ``PrivateGradient``     DP-SGD's gradient (``jdml.train.privacy``)
 =========================  ======================  ================================================
 

@@ -10,7 +10,6 @@ from collections.abc import Callable
 from typing import Any, Literal, Self
 
 import jax
-import optax
 from jax.sharding import Mesh
 
 from jdml._typing import PyTree
@@ -50,6 +49,7 @@ class GradientConfig:
       is_plain: Whether only the batch gets sharding constraints; see ``MemoryPolicy``.
       warns_of_uneven_batch: Whether the first trace warns if the batch leaves many devices idle.
       overlaps_scans: Whether a scanned layer's gradients are sent during the next layer.
+      in_backward: Whether the chain begins with the user's ``in_backward``.
     """
 
     caller: str = "make_step"
@@ -77,7 +77,7 @@ class GradientConfig:
     has_separate_states: bool = False
     shares_keys: bool = False
     local_steps: bool = False
-    in_backward: optax.GradientTransformation | None = None
+    in_backward: bool = False
 
     @functools.cached_property
     def loss_config(self) -> Self:
@@ -89,6 +89,7 @@ class GradientConfig:
             workers=(),
             batch_axes=self.all_batch_axes,
             given_mapping=None,
+            in_backward=False,
             rules=self.rules and _shard_batch_over(entry_to_axes(self.workers), self.rules),
         )
 
@@ -100,7 +101,7 @@ class GradientConfig:
         calls_pipeline = hasattr(self.loss_fn, "mapping") and not self.is_pipeline
         needs_own_loss = self.loss_per_part or self.local_steps or self.has_separate_states
         is_possible = self.num_workers > 1 and not calls_pipeline and not needs_own_loss
-        return self.may_share_loss and is_possible and self.in_backward is None
+        return self.may_share_loss and is_possible
 
     @property
     def mesh(self) -> Mesh:
@@ -146,9 +147,7 @@ class GradientConfig:
     @property
     def mapping(self) -> WorkerMapping | None:
         """The transformation that maps the loss over workers; if None, ``run_on_workers`` picks."""
-        if asked := self.given_mapping or getattr(self.loss_fn, "mapping", None):
-            return asked
-        return None if self.in_backward is None else "shard_map"
+        return self.given_mapping or getattr(self.loss_fn, "mapping", None)
 
 
 def get_step_axes(mesh: Mesh, has_workers: bool) -> tuple[str | None, tuple[str, ...]]:

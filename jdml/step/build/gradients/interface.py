@@ -48,7 +48,6 @@ class GradientInputs(NamedTuple):
       weights, batch: What the loss reads.
       key: The random key of this step.
       scale: Multiplies the loss before differentiation, but not the returned loss; None means 1.
-      optimized: ``(params, opt_state)``, for a kind that updates them in the backward pass.
       secret: The secret random keys of a differentially private step.
     """
 
@@ -56,7 +55,6 @@ class GradientInputs(NamedTuple):
     batch: PyTree
     key: Any
     scale: jax.Array | None = None
-    optimized: PyTree = None
     secret: Any = None
 
 
@@ -70,7 +68,6 @@ class Gradients:
       loss, metrics, model_state: What the loss has returned.
       partial_metrics: Unreduced terms of the loss or of metrics, to be sent with the gradients.
       summed_metrics: Metrics that are added up over the workers, whatever their counts.
-      updated: The leaves of ``GradientInputs.optimized`` that are already updated, by position.
       form: What remains to be done before the optimizer gets the gradients.
 
         - ``"local"``: they belong to one worker's loss, and must be weighted by its count.
@@ -88,7 +85,6 @@ class Gradients:
     model_state: PyTree
     partial_metrics: Metrics = dataclasses.field(default_factory=dict)
     summed_metrics: Metrics = dataclasses.field(default_factory=dict)
-    updated: PyTree = dataclasses.field(default_factory=dict)
     form: GradientForm = dataclasses.field(default="local", metadata=_STATIC)
     stacks: Stacks = dataclasses.field(default=(), metadata=_STATIC)
     running_totals: frozenset[str] = dataclasses.field(default=frozenset(), metadata=_STATIC)

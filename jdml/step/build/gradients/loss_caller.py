@@ -89,13 +89,12 @@ class LossCaller:
             else:
                 results = call_in_mesh(function, config.mesh, *arguments)
         except (ValueError, NotImplementedError) as error:
-            # These two take the loss apart, and so cannot call it through `loss_fn`.
-            is_taken_apart = config.is_pipeline or config.in_backward is not None
-            if not (is_taken_apart and Failure.NEEDS_EXPLICIT_AXES.matches(error)):
+            # A pipeline takes the loss apart, and so cannot call it through `loss_fn`.
+            if not (config.is_pipeline and Failure.NEEDS_EXPLICIT_AXES.matches(error)):
                 raise
             raise ValueError(
-                "make_step: the loss needs Explicit axes, which work neither with a pipeline nor "
-                "with in_backward. Write the loss for Auto axes."
+                "make_step: the loss needs Explicit axes, which do not work with a pipeline. "
+                "Write the loss for Auto axes."
             ) from error
         # An evaluated jaxpr returns its constants as Python numbers.
         return jax.tree.map(lambda x: x if isinstance(x, jax.Array) else jnp.asarray(x), results)

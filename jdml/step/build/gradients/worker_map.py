@@ -36,7 +36,6 @@ def run_on_workers(
     gradients: WorkerFn,
     arguments: tuple[PyTree, ...],
     flags: LossWeights,
-    out_flags: PyTree = True,
     mapped: tuple[str, ...] = (),
 ) -> Gradients:
     """Runs ``gradients`` on every worker; the results have a leading worker dim.
@@ -48,13 +47,11 @@ def run_on_workers(
       gradients: The function of one worker.
       arguments: Those of ``gradients`` for all workers. Batch and keys have a worker dim.
       flags: True for each leaf of the weights that has a leading worker dim.
-      out_flags: A prefix tree of the result, False for outputs that are equal on all workers and
-        are returned without a worker dim. Not supported with ``mapping="vmap"``.
       mapped: Further axes that ``gradients`` maps over, and that the loss's rules leave out.
     """
     with use_worker_rules(config, mapped), explain_axis_errors(config.workers):
         if config.num_workers > 1:
-            return _map_over_workers(config, gradients, flags, out_flags)(*arguments)
+            return _map_over_workers(config, gradients, flags)(*arguments)
         arguments = _remove_worker_dim(config, arguments, flags)
         results = None
         # JAX raises NameError if the loss uses the unbound worker axis in a collective. The loss is
@@ -65,7 +62,7 @@ def run_on_workers(
             entry_to_axes(config.workers), gradients, arguments
         )
     metrics, _ = split_count(results.metrics)  # a single worker needs no weighting
-    return _add_worker_dim(results.replace(metrics=metrics), out_flags)
+    return _add_worker_dim(results.replace(metrics=metrics))
 
 
 def split_step_key(key: jax.Array, num_workers: int) -> tuple[jax.Array, jax.Array]:
@@ -85,7 +82,7 @@ def use_worker_rules(
 
 
 def _map_over_workers(
-    config: GradientConfig, gradients: WorkerFn, flags: LossWeights, out_flags: PyTree
+    config: GradientConfig, gradients: WorkerFn, flags: LossWeights
 ) -> Callable[..., Gradients]:
     """Returns ``gradients`` mapped over several workers.
 
@@ -100,12 +97,12 @@ def _map_over_workers(
 
     The default is ``"vmap"``. If that cannot trace the loss and at most one other axis is larger
     than 1, ``"shard_map"`` is the fallback. On CPUs with one device per worker, the default is
-    ``"shard_map"``, which is faster there.
+    ``"shard_map"``, which is faster there, unless ``in_backward`` must see the scan over layers.
     """
     mesh, axis = config.region  # The workers' axis may be a tuple of mesh axes.
 
     def on_worker(*arguments: PyTree) -> Gradients:
-        return _add_worker_dim(gradients(*_remove_worker_dim(config, arguments, flags)), out_flags)
+        return _add_worker_dim(gradients(*_remove_worker_dim(config, arguments, flags)))
 
     in_axes = jax.tree.map(lambda flag: 0 if flag else None, flags)
     in_specs = jax.tree.map(lambda flag: P(axis) if flag else P(), flags)
@@ -116,7 +113,7 @@ def _map_over_workers(
         on_worker,
         mesh=mesh,
         in_specs=(in_specs, P(axis), P(axis), P()),
-        out_specs=jax.tree.map(lambda per_worker: P(axis) if per_worker else P(), out_flags),
+        out_specs=P(axis),
         axis_names=set(entry_to_axes(axis)),
         check_vma=False,
     )
@@ -125,7 +122,7 @@ def _map_over_workers(
     other_axes = [
         name for name, size in mesh.shape.items() if name not in entry_to_axes(axis) and size > 1
     ]
-    if not other_axes and platform(mesh) == "cpu":
+    if not other_axes and platform(mesh) == "cpu" and not config.in_backward:
         return by_shard_map
     return by_vmap if len(other_axes) > 1 else _with_fallback(by_vmap, by_shard_map)
 
@@ -139,11 +136,8 @@ def _remove_worker_dim(
     return weights, jax.tree.map(lambda x: x[0], batch), keys[0], shared
 
 
-def _add_worker_dim(results: Gradients, out_flags: PyTree) -> Gradients:
-    def expand(flag: bool, tree: PyTree) -> PyTree:
-        return jax.tree.map(lambda x: jax.lax.expand_dims(x, (0,)), tree) if flag else tree
-
-    return jax.tree.map(expand, out_flags, results)
+def _add_worker_dim(results: Gradients) -> Gradients:
+    return jax.tree.map(lambda x: jax.lax.expand_dims(x, (0,)), results)
 
 
 def _with_fallback(

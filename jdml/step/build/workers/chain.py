@@ -41,25 +41,18 @@ class WorkerChain:
     """A step's Optax chain, with the context that it needs to run on a worker.
 
     Attributes:
-      in_backward: The gradient exchange that runs during the backward pass, if any.
-      after_backward: The rest of the chain, which is ``make_step``'s ``tx``.
+      tx: The chain.
       region: The ``shard_map`` over the workers.
       wire_specs: The specs in which the parameters or their gradients are exchanged.
       one_message: Lets two workers exchange compressed values in a single all-gather.
+      in_backward: Whether all scanned layers are exchanged one by one, with any codec.
     """
 
-    in_backward: optax.GradientTransformation | None
-    after_backward: optax.GradientTransformationExtraArgs
+    tx: optax.GradientTransformationExtraArgs
     region: WorkerRegion
     wire_specs: WireSpecs
     one_message: OneMessage
-
-    @property
-    def tx(self) -> optax.GradientTransformationExtraArgs:
-        """The whole chain."""
-        if self.in_backward is None:
-            return self.after_backward
-        return optax.chain(self.in_backward, self.after_backward)
+    in_backward: bool = False
 
     @property
     def has_workers(self) -> bool:
@@ -78,7 +71,6 @@ class WorkerChain:
         loss: jax.Array | None,
         key: jax.Array,
         share: jax.Array | None = None,
-        tx: optax.GradientTransformationExtraArgs | None = None,
         skip_ignored: bool = False,
         averaged: bool = False,
         cargo: PiggybackedMetrics | None = None,
@@ -92,7 +84,6 @@ class WorkerChain:
           key: A random key that is equal on all workers.
           share: This worker's number of examples or tokens relative to the workers' mean, if the
             gradients have been weighted by it.
-          tx: A transformation to run instead of the whole chain, such as ``after_backward``.
           skip_ignored: Whether to avoid sending gradients that the chain later discards. The trace
             that finds the state's shapes passes False, so that checkpoints do not depend on it.
           averaged: Whether the gradients are already the workers' mean, as in private training.
@@ -106,7 +97,7 @@ class WorkerChain:
         loss_kwargs = {} if loss is None else {"value": loss}
 
         def run_chain(wire: Wire) -> tuple[PyTree, PyTree]:
-            return (tx or self.tx).update(gradients, opt_state, trained, wire=wire, **loss_kwargs)
+            return self.tx.update(gradients, opt_state, trained, wire=wire, **loss_kwargs)
 
         make_wire = functools.partial(
             self._make_wire, key, share=share, averaged=averaged, cargo=cargo, stacks=stacks
@@ -164,6 +155,7 @@ class WorkerChain:
             specs=self.wire_specs,
             has_workers=self.has_workers,
             one_message=self.one_message,
+            in_backward=self.in_backward,
             **fields,
         )
 
