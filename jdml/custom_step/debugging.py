@@ -1,8 +1,9 @@
-"""Makes ``jax.debug.print`` and breakpoints work in ``jdml.jit`` as in ``jax.jit``.
+"""Makes prints, breakpoints and callbacks work in ``jdml.jit`` as in ``jax.jit``.
 
 These functions run while a step is planned and traced. For ``jax_debug_nans``, see ``nans``.
 """
 
+import functools
 from typing import Any
 
 import jax
@@ -37,25 +38,29 @@ def check_ordered_effects(jaxpr: Jaxpr, num_devices: int) -> None:
             )
 
 
-def with_one_callback_per_worker(jaxpr: Jaxpr, mesh: Mesh) -> Jaxpr:
-    """Moves the prints and breakpoints of a worker with several devices to the first of them.
+def with_manual_callbacks(jaxpr: Jaxpr, mesh: Mesh) -> Jaxpr:
+    """Puts the callbacks of a worker with several devices into a ``shard_map`` over these devices.
 
-    Each worker runs the step in a ``shard_map``. JAX moves its callbacks itself, but fails if the
-    worker has more than one mesh axis.
+    Each worker runs the step in a ``shard_map``, in which JAX allows callbacks only if all axes are
+    manual. A print or a breakpoint runs on the worker's first device, and a pure callback on each.
     """
     inner_axes = tuple(axis for axis in mesh.axis_names if axis not in manual_axes())
-    if not inner_axes or not jaxpr.effects:
+    if not inner_axes:
         return jaxpr
+    on_devices = functools.partial(jax.shard_map, axis_names=set(inner_axes), check_vma=False)
 
     def replace(equation: JaxprEqn) -> list[JaxprEqn]:
+        def call(*operands: Any) -> list[Any]:
+            return bind(equation, operands, equation.params)
+
+        if get_primitive_name(equation) == "pure_callback":
+            return trace_replacement(on_devices(call, in_specs=P(), out_specs=P()), equation)
         if get_primitive_name(equation) not in ("debug_callback", "debug_print"):
             return [equation]
 
-        @jax.shard_map(
-            in_specs=(P(inner_axes), P()), out_specs=[], axis_names=set(inner_axes), check_vma=False
-        )
+        @on_devices(in_specs=(P(inner_axes), P()), out_specs=[])
         def call_if(flags: jax.Array, operands: tuple[Any, ...]) -> Any:
-            return jax.lax.cond(flags[0], lambda: bind(equation, operands, equation.params), list)
+            return jax.lax.cond(flags[0], lambda: call(*operands), list)
 
         def on_first_device(*operands: Any) -> Any:
             # With `axis_index`, the region might have no operand, and XLA would then reject it.

@@ -33,7 +33,7 @@ from jdml.compiler.step_plan import FusedAttention, MemoryPolicy
 from jdml.compiler.xla_options import CompilerOptions
 from jdml.custom_step.analysis.sites import LossSite
 from jdml.custom_step.analysis.used_gradients import find_exchanged_paths, find_used_gradients
-from jdml.custom_step.debugging import check_ordered_effects, with_one_callback_per_worker
+from jdml.custom_step.debugging import check_ordered_effects, with_manual_callbacks
 from jdml.custom_step.gradient_call import (
     FlatFunction,
     TracedLoss,
@@ -276,7 +276,7 @@ class CustomFunction:
         traced = trace_call(functools.partial(self._evaluate_outside_losses, jaxpr), leaves)
         jaxpr = replace_gradient_calls(traced.jaxpr, replacements.get)
         if self.signature.workers:
-            jaxpr = with_one_callback_per_worker(jaxpr, self.mesh)
+            jaxpr = with_manual_callbacks(jaxpr, self.mesh)
         results = traced.rebuild(evaluate(jaxpr, traced.inputs))
         return {index: results[index] for index in self.signature.result_shardings}
 

@@ -68,10 +68,6 @@ KNOWN_DIFFERENCES = {
         ["jit refuses the last batch"],
         lambda program: program.has_workers and program.last_batch_size % 2 == 1,
     ),
-    "jit's workers have no callbacks on a mesh with further axes": KnownDifference(
-        ["jit refuses the program"],
-        lambda program: program.has_workers and program.operation == "pure_callback",
-    ),
     "jit's workers have micro-batches that a shard_map cannot split": KnownDifference(
         ["jit refuses the program"],
         lambda program: (
