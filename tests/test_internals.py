@@ -268,9 +268,6 @@ FAILING = {
     Failure.NEEDS_EXPLICIT_AXES: resharded,
     Failure.AXIS_NOT_FREE: constrained("embed"),
     Failure.CONSTRAINS_VMAPPED_AXIS: jax.vmap(constrained("a"), spmd_axis_name="a"),
-    Failure.INDIVISIBLE: jax.sharding.explicit_axes(
-        lambda x: resharded(x[:3]), in_sharding=jax.P()
-    ),
     Failure.TRACED_STATIC_ARGUMENT: jax.jit(lambda x: x, static_argnums=0),
 }
 

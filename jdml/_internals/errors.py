@@ -39,7 +39,6 @@ class Failure(enum.Enum):
     CLOSES_OVER_EXPLICIT = r"Closing over inputs to shard_map"
     LACKS_LOSS_VALUE = r"'value'"
     OLD_EQUINOX_STATE = r"old state"
-    INDIVISIBLE = r"evenly divide"
     TRACED_STATIC_ARGUMENT = r"(?s)Non-hashable static arguments.*Tracer"
 
     def matches(self, error: BaseException | str) -> bool:

@@ -215,13 +215,13 @@ def _select_stacks(tree: PyTree, codec: Compression, wire: Wire) -> list[set[str
     if not wire.stacks or not (wire.in_backward or can_exchange_by_layer(codec)):
         return []
     specs = dict(wire.specs)
-    large = set()
+    by_layer = set()
     for path, leaf in leaves_with_paths(tree):
         shards_layers = any(specs.get(path, ())[:1])
         is_large = leaf.ndim > 1 and leaf.size >= len(leaf) * MIN_LAYER_ELEMENTS
         if (is_large or wire.in_backward) and not shards_layers:
-            large.add(path)
-    return [large & paths for paths in wire.stacks if not large.isdisjoint(paths)]
+            by_layer.add(path)
+    return [by_layer & paths for paths in wire.stacks if not by_layer.isdisjoint(paths)]
 
 
 def _exchange_layers(

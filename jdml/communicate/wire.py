@@ -108,7 +108,7 @@ class Wire:
         the two differ. It is empty in a trace that only tries out how to call the chain.
       stacks: For each scan over layers, the paths of its stacked gradients, if the step can overlap
         an exchange that goes layer by layer with that scan.
-      in_backward: Whether all of these gradients must go layer by layer, whatever their size.
+      in_backward: Whether all of these gradients must go layer by layer, at any size and codec.
     """
 
     key: jax.Array | None

@@ -197,13 +197,13 @@ class StepMemory(NamedTuple):
 
     Attributes:
       size: The memory that the step needs.
-      is_measured: Whether ``size`` is the compiler's. It is an estimate if that reports none.
+      chunk_lines: The messages on the arrays that are computed in chunks.
       num_blocks: The number of blocks, which are layers or parts of them, that can be recomputed.
         It is known only if some are.
     """
 
     size: float
-    is_measured: bool
+    chunk_lines: tuple[str, ...]
     num_blocks: int
 
 
@@ -240,8 +240,7 @@ class StepPlan:
       attention: The settings for fused attention.
       fsdp_exchange: The quantization of FSDP's weight and gradient collectives; None leaves these
         collectives to the compiler.
-      accumulate, remat, num_chunks, is_plain: See :class:`MemoryPolicy`.
-      is_optimized: Likewise; its reason is the error of the optimized step.
+      accumulate, remat, num_chunks, is_optimized, is_plain: See :class:`MemoryPolicy`.
       memory: The step's memory with these settings, or None until it has been checked.
     """
 
@@ -249,12 +248,12 @@ class StepPlan:
     specs: Decision[PyTree]
     positions: ShardedPositions | None
     stages: Decision[LayerPipeline | None]
-    attention: Decision[FusedAttention]
+    attention: FusedAttention
     fsdp_exchange: Decision[QuantizationRequest | None]
     accumulate: Decision[int]
-    remat: Decision[RematLevel]
-    num_chunks: Decision[int]
-    is_optimized: Decision[bool] = Decision(True, "jdml")
+    remat: RematLevel = NO_REMAT
+    num_chunks: int = 1
+    is_optimized: bool = True
     is_plain: bool = False
     memory: StepMemory | None = None
 
@@ -263,10 +262,10 @@ class StepPlan:
         """The plan's memory-saving settings."""
         return MemoryPolicy(
             self.accumulate.value,
-            self.remat.value,
-            self.num_chunks.value,
-            self.attention.value.stores_scores,
-            self.is_optimized.value,
+            self.remat,
+            self.num_chunks,
+            self.attention.stores_scores,
+            self.is_optimized,
             self.is_plain,
         )
 
@@ -282,28 +281,17 @@ class StepPlan:
 
     def without_optimizations(self) -> StepPlan:
         """Returns the plan without kernels and XLA options; its other decisions stay."""
-        attention = self.attention.value
-        attention = attention._replace(report=attention.report.without_kernels())
-        return dataclasses.replace(
-            self,
-            attention=dataclasses.replace(self.attention, value=attention),
-            is_optimized=Decision(False, "jdml"),
-        )
-
-    def after_fallback(self, reason: str) -> StepPlan:
-        """Returns the plan without optimizations, with the error that they have caused."""
-        is_optimized = Decision(False, "jdml", reason)
-        return dataclasses.replace(self.without_optimizations(), is_optimized=is_optimized)
+        attention = self.attention._replace(report=self.attention.report.without_kernels())
+        return dataclasses.replace(self, attention=attention, is_optimized=False)
 
     def with_policy(self, policy: MemoryPolicy) -> StepPlan:
         """Returns the plan with a new policy, clearing its reasons and the memory check."""
-        attention = self.attention.value._replace(stores_scores=policy.stores_scores)
         plan = dataclasses.replace(
             self,
-            attention=dataclasses.replace(self.attention, value=attention),
+            attention=self.attention._replace(stores_scores=policy.stores_scores),
             accumulate=Decision(policy.accumulate, self.accumulate.chosen_by),
-            remat=Decision(policy.remat, self.remat.chosen_by),
-            num_chunks=Decision(policy.num_chunks, self.num_chunks.chosen_by),
+            remat=policy.remat,
+            num_chunks=policy.num_chunks,
             is_plain=policy.is_plain,
             memory=None,
         )

@@ -167,7 +167,8 @@ def _check_equal_parts(site: LossSite, count: int, num_shards: int) -> None:
         devices = f" on each of {num_shards} devices" if num_shards > 1 else ""
         raise ValueError(
             f"{CALLER}: the loss at {site.line} has {site.format_batch_sizes()} examples, which do "
-            f"not form {count} equal micro-batches{devices}. Change their number or the batch size."
+            f"not form {count} equal micro-batches{devices}. "
+            "Change accumulate=, micro_batches= or the batch size."
         )
 
 

@@ -9,7 +9,7 @@ the call is transformed, as by ``vmap`` or a second ``grad``, it becomes JAX's o
 import contextlib
 import dataclasses
 import functools
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Self
 
 import jax
@@ -128,6 +128,20 @@ def replace_gradient_calls(
         return trace_replacement(jax.jit(gradient), equation)
 
     return rewrite_jaxpr(jaxpr, replace)
+
+
+def replace_losses(step: Jaxpr, losses: Mapping[TracedLoss, TracedLoss]) -> Jaxpr:
+    """Gives the gradient calls these new losses."""
+
+    @functools.cache  # All calls of a jitted function keep sharing one equation.
+    def replace(equation: JaxprEqn) -> list[JaxprEqn]:
+        if equation.primitive is not gradient_p or equation.params["loss"] not in losses:
+            return [equation]
+        loss = losses[equation.params["loss"]]
+        effects = equation.effects | loss.jaxpr.effects
+        return [equation.replace(params={"loss": loss}, effects=effects)]
+
+    return rewrite_jaxpr(step, replace)
 
 
 def _differentiate(*operands: Any, loss: TracedLoss) -> list[Any]:

@@ -37,7 +37,7 @@ from jdml.sharding.paths import leaves_with_paths
 from jdml.step.capture.leaves import release_flax_cache
 from jdml.tracing.call import TracedCall, replace_leaves, trace_call
 from jdml.tracing.custom_derivatives import trace_custom_derivative
-from jdml.tracing.interpret import read_values, run_equations
+from jdml.tracing.interpret import evaluate
 from jdml.tracing.rule_results import DifferingCalls, trace_as_differentiated, using_rule_results
 from jdml.tracing.trace_cache import has_user_derivative
 from jdml.tracing.walk import is_float, walk_equations
@@ -189,7 +189,7 @@ class _Gradient:
             recorded = NOT_REAL if self.holomorphic else _record_gradient(loss)
             if isinstance(recorded, RecordingObstacle):
                 # JAX differentiates the loss below. The scope carries the reason, for messages.
-                scope = jax.named_scope(recorded.as_scope())
+                scope = jax.named_scope(recorded)
             elif recorded is not None:
                 return recorded
         differentiate = jax.value_and_grad(
@@ -258,9 +258,7 @@ def _record_gradient(loss: PureLoss) -> tuple[Any, PyTree] | RecordingObstacle |
 
     def without_closure(params: list[Any], closed_over: list[Any]) -> list[Any]:
         constants = replace_leaves(jaxpr.consts, is_traced, closed_over)
-        inputs = (*jaxpr.jaxpr.constvars, *jaxpr.jaxpr.invars)
-        values = dict(zip(inputs, (*constants, *params), strict=True))
-        return read_values(run_equations(jaxpr.eqns, values), jaxpr.jaxpr.outvars)
+        return evaluate(jaxpr.with_consts(constants), params)
 
     paths = []
     for tree in loss.params:

@@ -22,6 +22,7 @@ from jdml.compiler.planning.float8 import check_float8_device
 from jdml.compiler.planning.memory_errors import StepTooLargeError
 from jdml.compiler.planning.mesh import count_slices, get_fixed_sizes, resolve_mesh
 from jdml.compiler.planning.positions import NoPositionsError
+from jdml.compiler.planning.sharding_plan import PlannedLoss, plan_loss
 from jdml.compiler.step_plan import Decision, fits_by_estimate
 from jdml.custom_step.analysis.dim_sources import DimsKey
 from jdml.custom_step.analysis.roles import StepAnalysis
@@ -41,9 +42,9 @@ from jdml.custom_step.tasks import SiteTask, list_resident_leaves, make_site_tas
 from jdml.runtime.plan_store import PlanStore
 from jdml.sharding.mesh import SEQ, WORKERS
 from jdml.sharding.platforms import first_device
+from jdml.sharding.rules import list_spec_axes
 from jdml.sharding.trees.divisibility import count_shards
 from jdml.sharding.user_mesh.roles import UserMesh, rename_spec
-from jdml.step.layout.losses import PlannedLoss, plan_loss
 
 _MAX_REPLICATED_SHARE = 1 / 3
 """A step without a planned loss replicates its state up to this share of a device's memory."""
@@ -186,12 +187,8 @@ def _collect_specs(losses: Sequence[SiteLoss]) -> dict[DimsKey, P]:
     for loss in reversed(losses):  # The spec from a larger loss wins.
         pairs = zip(loss.task.site.weights.values(), loss.plan.specs.value, strict=True)
         # Among copies of a weight, the most sharded wins; the others may be in no matmul.
-        spec_by_key.update(sorted(pairs, key=lambda pair: _count_axes(pair[1])))
+        spec_by_key.update(sorted(pairs, key=lambda pair: len(list_spec_axes(pair[1]))))
     return spec_by_key
-
-
-def _count_axes(spec: P) -> int:
-    return len(jax.tree.leaves(tuple(spec)))
 
 
 def _with_final_specs(

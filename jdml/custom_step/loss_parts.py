@@ -43,7 +43,12 @@ from jdml.compiler.pipeline.automatic.random_draws import (
 from jdml.custom_step.analysis.roles import StepAnalysis
 from jdml.custom_step.analysis.sites import LossSite
 from jdml.custom_step.equation_paths import EquationPath, replace_at_paths
-from jdml.custom_step.gradient_call import FlatFunction, TracedLoss, find_gradient_calls, gradient_p
+from jdml.custom_step.gradient_call import (
+    FlatFunction,
+    TracedLoss,
+    find_gradient_calls,
+    replace_losses,
+)
 from jdml.custom_step.options import CALLER, JitOptions
 from jdml.custom_step.tasks import Arrays, group_operands
 from jdml.custom_step.workers.draws import fold_in_worker, list_draws
@@ -51,7 +56,7 @@ from jdml.runtime.messages import describe_error
 from jdml.tracing.dataflow import Labels, propagate_labels
 from jdml.tracing.origins import find_dependent_results
 from jdml.tracing.signature import is_key_like
-from jdml.tracing.walk import get_shape, is_float, rewrite_jaxpr
+from jdml.tracing.walk import get_shape, is_float
 
 _FROM_SHAPE = "Take sizes from the shape of the batch, and pass all examples as arguments"
 
@@ -320,19 +325,13 @@ def trace_with_parts(
     calls = find_gradient_calls(step)
     if len(part_calls) != len(calls):
         _refuse(analysis.sites[0], "the number of gradients depends on the batch", "Use lax.scan")
-    divided = {}
+    divided: dict[TracedLoss, TracedLoss] = {}
     for call, part_call, site in zip(calls, part_calls, analysis.calls, strict=True):
         if site is not None:
             loss = call.params["loss"]
             part = _make_part_loss(site, part_call.params["loss"], options)
             divided[loss] = LossInParts(loss.jaxpr, loss.num_params, loss.paths, part=part)
-
-    def replace(equation: JaxprEqn) -> list[JaxprEqn]:
-        if equation.primitive is gradient_p and equation.params["loss"] in divided:
-            return [equation.replace(params={"loss": divided[equation.params["loss"]]})]
-        return [equation]
-
-    return rewrite_jaxpr(step, replace)
+    return replace_losses(step, divided)
 
 
 def _make_part_loss(site: LossSite, loss: TracedLoss, options: JitOptions) -> PartLoss:

@@ -5,27 +5,19 @@ differentiated. Messages tell the user why one was not. The reason travels in a 
 JAX's gradient, so it stays with the equations when JAX caches or replays their trace.
 """
 
-import dataclasses
+from typing import Self
 
 from jax.extend.core import JaxprEqn
 
 
-class _ScopeName(str):
-    """A scope's name that carries the reason as an attribute, to keep operations' names short."""
+class RecordingObstacle(str):
+    """The name of the scope around an unrecorded gradient. ``reason`` is a clause for messages."""
 
     reason: str
 
-
-@dataclasses.dataclass(frozen=True)
-class RecordingObstacle:
-    """Why a loss is not recorded. ``reason`` is a clause for messages."""
-
-    reason: str
-
-    def as_scope(self) -> str:
-        """Returns the name that marks the equations of such a gradient."""
-        name = _ScopeName("jdml_unrecorded_gradient")
-        name.reason = self.reason
+    def __new__(cls, reason: str) -> Self:
+        name = super().__new__(cls, "jdml_unrecorded_gradient")  # Operations' names stay short.
+        name.reason = reason
         return name
 
 
@@ -50,6 +42,6 @@ def describe_failed_gradient(error: Exception) -> RecordingObstacle:
 def read_obstacle(equation: JaxprEqn) -> str:
     """Returns the reason with which an equation is marked, or ``""``."""
     for scope in equation.source_info.name_stack.stack:
-        if isinstance(scope.name, _ScopeName):
+        if isinstance(scope.name, RecordingObstacle):
             return scope.name.reason
     return ""

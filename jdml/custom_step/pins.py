@@ -73,9 +73,7 @@ class PinReader:
         variables, outputs = _make_shapes(results)
         matcher = _Matcher("out_shardings", mesh, (variables, outputs))
         call = self._rebuild_call()
-        if call.modules:
-            pure.update_modules(call, variables)
-        result = pure.assemble_result(call, outputs)
+        result = pure.assemble_result(call, variables, outputs)
         return matcher.read({"result": self._options.out_shardings}, {"result": result})
 
     def _rebuild_call(self) -> CallArguments:

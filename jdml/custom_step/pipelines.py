@@ -16,6 +16,7 @@ from jax.sharding import PartitionSpec as P
 
 from jdml._internals.meshes import MeshContext
 from jdml.compiler.planning.pipeline import describe_pipeline
+from jdml.compiler.planning.sharding_plan import PlannedLoss
 from jdml.compiler.step_plan import Decision
 from jdml.custom_step.analysis.dim_sources import DimsKey
 from jdml.custom_step.analysis.roles import StepAnalysis
@@ -25,7 +26,6 @@ from jdml.custom_step.tasks import SiteTask
 from jdml.sharding.rules import list_spec_axes
 from jdml.sharding.user_mesh.replay import Replay
 from jdml.sharding.user_mesh.roles import UserMesh
-from jdml.step.layout.losses import PlannedLoss
 
 
 def check_no_custom_pipeline(task: SiteTask, mesh: Decision[Mesh] | None) -> None:

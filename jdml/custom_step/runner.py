@@ -271,9 +271,7 @@ class StepRunner:
         """Updates the NNX objects with the results of :meth:`run`; returns the step's result."""
         variables, outputs = self._result_structure.unflatten(results)
         pure = self._analysis.step.pure
-        if call.modules:
-            pure.update_modules(call, variables)
-        return pure.assemble_result(call, outputs)
+        return pure.assemble_result(call, variables, outputs)
 
     def follow_state(self, leaves: Sequence[Any], results: Sequence[Any]) -> None:
         """Registers the state's new arrays that hold one copy per worker along their dim 0.

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
 import jax
+import jax.numpy as jnp
 from jax.extend.core import Jaxpr
 
 from jdml._internals.debugging import report_as
@@ -72,6 +73,11 @@ def trace_call(
         report_as(flat, *reported_as)
     jaxpr = jax.make_jaxpr(flat, axis_env=[(name, 1) for name in axis_names])(*inputs)
     return TracedCall(jaxpr, inputs, is_input, rebuild)
+
+
+def make_zeros(shapes: PyTree, *leading_dims: int) -> PyTree:
+    """Returns zeros ``[*leading_dims, *shape]`` for each leaf of ``shapes``."""
+    return jax.tree.map(lambda s: jnp.zeros((*leading_dims, *s.shape), s.dtype), shapes)
 
 
 def replace_leaves(

@@ -175,3 +175,8 @@ def get_named_axes(equation: JaxprEqn) -> set[str]:
     named = jax.tree.leaves([list(x) if isinstance(x, frozenset) else x for x in values])
     # Under vmap, an axis can also be an integer, which refers to an array dim.
     return {axis for axis in named if isinstance(axis, str)}
+
+
+def is_contraction(equation: JaxprEqn) -> bool:
+    """Checks for a matmul or a convolution."""
+    return get_op_kind(equation) in (OpKind.MATMUL, OpKind.CONVOLUTION)

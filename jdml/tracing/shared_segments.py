@@ -25,7 +25,7 @@ from jax.extend.core import Jaxpr, JaxprEqn, Var
 from jdml.tracing.call import trace_call
 from jdml.tracing.dataflow import collect_inputs, collect_outputs, filter_variables
 from jdml.tracing.interpret import get_constants, is_pure_operation, read_values, run_equations
-from jdml.tracing.primitives import OpKind, get_op_kind
+from jdml.tracing.primitives import is_contraction
 from jdml.tracing.signature import dataflow_signature, program_signature
 from jdml.tracing.trace_cache import has_user_derivative
 from jdml.tracing.walk import walk_equations
@@ -146,7 +146,7 @@ def _cut(equations: Sequence[JaxprEqn]) -> Iterator[list[JaxprEqn]]:
             yield list(equations[start : end - 1])
             yield [equation]
             start = end
-        elif get_op_kind(equation) in (OpKind.MATMUL, OpKind.CONVOLUTION):
+        elif is_contraction(equation):
             yield list(equations[start:end])
             start = end
     yield list(equations[start:])

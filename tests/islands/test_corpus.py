@@ -10,7 +10,7 @@ import pytest
 from rich.console import Console
 
 from jdml.aggregate import mean_gradients
-from jdml.islands import Island, Job, dense
+from jdml.islands import Island, Job, JobInfo, dense
 from jdml.islands.data import ranges
 from jdml.islands.data.division import DividedBatches, after_round, weight_multiplier
 from jdml.islands.training.run import run_with
@@ -151,7 +151,7 @@ def test_islands_in_lockstep_work_off_one_epoch_reproducibly(tmp_path):
             saving=SaveSettings(every=0),
             evaluation=EvalSettings(),
             monitoring=MonitorSettings(console=Console(quiet=True)),
-            pooled={"fewest": 1},
+            info=JobInfo(pooled={"fewest": 1}),
         )
         return np.asarray(run.params)
 

@@ -35,6 +35,13 @@ def test_the_best_step_is_never_another_one(name, best_metric, tmp_path):
         load_best(path)
 
 
+def test_a_renamed_step_is_read_from_its_folder(tmp_path):
+    with Checkpointer(tmp_path) as saver:
+        saver.save(3, {"w": 3.0})
+    (tmp_path / "3").rename(tmp_path / "7")
+    assert jdml.load({"w": 0.0}, tmp_path)["w"] == 3
+
+
 def save_to_best(run, metrics, **options):
     with Checkpointer(run / "best", **options) as saver:
         for number, values in enumerate(zip(*metrics.values(), strict=True)):

@@ -169,7 +169,7 @@ def _name_remat(policy: MemoryPolicy) -> str:
 def _name_attention(plans: list[StepPlan]) -> str:
     names = set()
     for plan in plans:
-        attention = plan.attention.value
+        attention = plan.attention
         for site in (*attention.report.replaced, *attention.report.kept):
             is_stored = attention.stores_scores and site.has_slow_tiles
             names.add("unfused" if is_stored else site.implementation)

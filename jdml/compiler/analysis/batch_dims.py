@@ -159,7 +159,7 @@ class BatchDimMarker:
         for position, layout in self._get_layouts(result).items():
             if not layout.is_major:
                 root = self.graph.find_root(result.dims[position])
-                self.layouts[root] = layout._replace(is_major=True, is_group=True)
+                self.layouts[root] = layout._replace(is_major=True)
 
     def _visit_gather(self, node: GraphNode) -> None:
         """Marks the rows gathered from a batch dim as examples, even for constant indices."""

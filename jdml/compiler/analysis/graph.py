@@ -99,14 +99,12 @@ class ExampleOrder(NamedTuple):
       outer: The number of times that the dim cycles through the examples.
       count: The number of distinct examples along the dim.
       is_major: False for the second dim of a batch reshaped to ``[groups, group_size]``.
-      is_group: True for that second dim if a scan runs over the groups. The dim then also counts as
-        major, because the body sees only one group.
+        If a scan runs over the groups, that dim is major, because the body sees only one group.
     """
 
     outer: int
     count: int  # type: ignore[assignment]
     is_major: bool = True
-    is_group: bool = False
 
 
 class MatmulOp(NamedTuple):

@@ -11,7 +11,7 @@ weights differ::
 from jax.extend.core import Jaxpr, JaxprEqn
 
 from jdml.tracing.dataflow import NO_LABELS, Labels, propagate_labels
-from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
+from jdml.tracing.primitives import get_primitive_name, is_contraction
 from jdml.tracing.walk import get_bodies, get_size, rewrite_jaxpr
 
 
@@ -53,11 +53,6 @@ def find_sources(jaxpr: Jaxpr, is_weight: list[bool]) -> dict[JaxprEqn, list[Lab
 def label_weights(is_weight: list[bool]) -> list[Labels]:
     """Labels each weight with its position."""
     return [frozenset({index}) if flag else NO_LABELS for index, flag in enumerate(is_weight)]
-
-
-def is_contraction(equation: JaxprEqn) -> bool:
-    """Checks for a matmul or a convolution."""
-    return get_op_kind(equation) in (OpKind.MATMUL, OpKind.CONVOLUTION)
 
 
 def with_distinct_contractions(jaxpr: Jaxpr) -> Jaxpr:

@@ -95,10 +95,10 @@ def _add_training_settings(
     return dataclasses.replace(
         settings,
         scan_mesh=plan.mesh.value if shards_scans else None,
-        num_chunks=plan.num_chunks.value,
-        remat_fraction=plan.remat.value.fraction,
-        remat_policy=plan.remat.value.policy,
-        remat_others=plan.remat.value.others,
+        num_chunks=plan.num_chunks,
+        remat_fraction=plan.remat.fraction,
+        remat_policy=plan.remat.policy,
+        remat_others=plan.remat.others,
         # Together with `expert`, stages are the user's own pipeline, which cannot be rewritten.
         recomputes_experts=sizes.get(EXPERT, 1) > 1 and sizes.get("stage", 1) == 1,
         make_pipeline=make_pipeline,
@@ -109,7 +109,7 @@ def _add_training_settings(
 
 def apply_plan(task: LossTask, plan: StepPlan, user_pipeline: Pipeline | None = None) -> Any:
     """Returns the task's loss after the passes that it still lacks for a training step."""
-    settings = _get_attention_settings(plan.attention.value, first_device(plan.mesh.value))
+    settings = _get_attention_settings(plan.attention, first_device(plan.mesh.value))
     return run_loss_passes(task.loss, _add_training_settings(settings, task, plan, user_pipeline))
 
 
@@ -122,11 +122,11 @@ def apply_all_passes(
     precision: Precision | None,
 ) -> Function:
     """Returns a new trace of the task's loss, which evaluates ``jaxpr``, after all passes."""
-    settings = add_kernel_settings(LossSettings(precision=precision), plan.attention.value, mesh)
+    settings = add_kernel_settings(LossSettings(precision=precision), plan.attention, mesh)
     # With nothing to replace, these two passes would only trace the loss again.
     if not any(find_ragged_dots(jaxpr)):
         settings = dataclasses.replace(settings, groups_matmuls=False)
-    if not plan.attention.value.report.replaced:
+    if not plan.attention.report.replaced:
         settings = dataclasses.replace(settings, min_attention_length=None)
     return run_loss_passes(loss, _add_training_settings(settings, task, plan))
 

@@ -21,11 +21,7 @@ from jax.extend.core import Jaxpr, JaxprEqn
 
 from jdml._internals.equations import with_params
 from jdml.compiler.analysis.precision_sensitivity import find_precision_sensitivity
-from jdml.compiler.analysis.weight_sources import (
-    find_sources,
-    is_contraction,
-    with_distinct_contractions,
-)
+from jdml.compiler.analysis.weight_sources import find_sources, with_distinct_contractions
 from jdml.compiler.float8_dot import Float8Policy, Roles, as_float8_dot, is_float8_dot
 from jdml.tracing.dataflow import NO_LABELS, Labels, propagate_labels
 from jdml.tracing.primitives import (
@@ -33,6 +29,7 @@ from jdml.tracing.primitives import (
     get_primitive_name,
     has_custom_rules,
     is_checkpoint,
+    is_contraction,
     is_full_remat,
 )
 from jdml.tracing.walk import (

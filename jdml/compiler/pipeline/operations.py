@@ -48,7 +48,6 @@ from jdml.compiler.pipeline.stage import (
     LayerIndex,
     StageLayers,
     get_accumulator_dtype,
-    make_zeros,
     put_at,
     read_slot,
     write_slot,
@@ -63,7 +62,7 @@ from jdml.compiler.pipeline.timetable import (
 )
 from jdml.sharding.constrain import automatic_axes
 from jdml.sharding.programs.collectives import counted_branches
-from jdml.tracing.call import replace_at_indices
+from jdml.tracing.call import make_zeros, replace_at_indices
 
 Buffers = list[list[jax.Array]]
 """For each kind of layer, one array for each value that such a layer stores."""

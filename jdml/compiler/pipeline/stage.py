@@ -179,11 +179,6 @@ def write_slot(buffers: PyTree, slot: jax.Array, values: PyTree) -> PyTree:
     return jax.tree.map(leaf, buffers, values)
 
 
-def make_zeros(shapes: PyTree, *leading_dims: int) -> PyTree:
-    """Returns zeros ``[*leading_dims, *shape]`` for each leaf of ``shapes``."""
-    return jax.tree.map(lambda s: jnp.zeros((*leading_dims, *s.shape), s.dtype), shapes)
-
-
 def get_accumulator_dtype(dtype: Any) -> Any:
     """Returns the dtype in which values are summed: at least f32."""
     return jnp.promote_types(dtype, jnp.float32)

@@ -1,7 +1,7 @@
 """Decides which attention in a planned loss is replaced with fused attention.
 
 Fused attention does not store the score matrix, and jdml can shard it over heads and sequence
-positions. ``choose_sharding`` records these decisions in the step's plan, and
+positions. ``plan_loss`` records these decisions in the step's plan, and
 ``jdml.rewrite.attention`` implements the rewrite. A decision's report lists the attention sites
 that are ``replaced``, and those that are ``kept`` unfused, with the reason.
 
@@ -15,7 +15,7 @@ from jax.sharding import Mesh
 from jdml.compiler.drivers.loss import apply_kernels
 from jdml.compiler.loss_passes.attention.fuse import explain_traced_attention
 from jdml.compiler.loss_passes.attention.report import AttentionReport, FusionObstacle
-from jdml.compiler.step_plan import Decision, FusedAttention
+from jdml.compiler.step_plan import FusedAttention
 from jdml.compiler.task import LossTask
 
 MIN_LENGTH = 512
@@ -25,24 +25,23 @@ For shorter sequences, storing the scores is no slower than recomputing them in 
 """
 
 
-def choose_fusion(task: LossTask, device: Any) -> Decision[FusedAttention]:
+def choose_fusion(task: LossTask, device: Any) -> FusedAttention:
     report = explain_traced_attention(task.jaxpr, task.params, MIN_LENGTH, device)
     if task.options.fuse_attention:
-        return Decision(FusedAttention(MIN_LENGTH, report), "jdml", "it is provably the same")
-    reason = "fusing is turned off"
+        return FusedAttention(MIN_LENGTH, report)
     turned_off = []
     for site in report.replaced:
         change = "leave out fuse_attention=False"
         if site.has_slow_tiles:
             change += ", so that jdml fuses it if they do not fit"
-        turned_off.append(site._replace(reason=reason, change=change))
+        turned_off.append(site._replace(reason="fusing is turned off", change=change))
     unfused = AttentionReport(kept=(*turned_off, *report.kept))
-    return Decision(FusedAttention(None, unfused), "user", reason)
+    return FusedAttention(None, unfused)
 
 
 def with_shardable_cudnn[LossTaskT: LossTask](
-    task: LossTaskT, fusion: Decision[FusedAttention], mesh: Mesh | None
-) -> tuple[LossTaskT, Decision[FusedAttention]]:
+    task: LossTaskT, fusion: FusedAttention, mesh: Mesh | None
+) -> tuple[LossTaskT, FusedAttention]:
     """Replaces the model's cuDNN attention calls with jdml's, which can be sharded.
 
     This must precede the inference of specs and pipeline stages, because JAX's call hides the head
@@ -51,8 +50,8 @@ def with_shardable_cudnn[LossTaskT: LossTask](
     Raises:
       ValueError: a call cannot be replaced, and JAX cannot partition it in this mesh's pipeline.
     """
-    min_length = fusion.value.min_length  # None if the user has turned fusion off
-    report = fusion.value.report
+    min_length = fusion.min_length  # None if the user has turned fusion off
+    report = fusion.report
     axes = set()
     if mesh is not None:
         axes = {axis for axis, size in mesh.shape.items() if size > 1}
@@ -76,8 +75,7 @@ def with_shardable_cudnn[LossTaskT: LossTask](
         return task, fusion
 
     report = AttentionReport((*report.replaced, *biased), tuple(kept))
-    value = FusedAttention(min_length, report, replaces_biased_cudnn=bool(biased))
-    fusion = Decision(value, fusion.chosen_by, fusion.reason)
+    fusion = FusedAttention(min_length, report, replaces_biased_cudnn=bool(biased))
     replaced = "all" if replaces_biased else "unbiased"
     return apply_kernels(task, replaced_cudnn_calls=replaced), fusion
 

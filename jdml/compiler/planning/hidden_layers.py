@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from jax.extend.core import Jaxpr, JaxprEqn
 
 from jdml._checks import quoted
-from jdml.tracing.primitives import OpKind, get_op_kind
+from jdml.tracing.primitives import is_contraction
 from jdml.tracing.trace_cache import has_user_derivative
 from jdml.tracing.walk import get_bodies, walk_equations
 
@@ -29,5 +29,4 @@ def describe_hidden_layers(loss: Jaxpr) -> list[str]:
 
 
 def _count_contractions(equations: Iterable[JaxprEqn]) -> int:
-    kinds = (OpKind.MATMUL, OpKind.CONVOLUTION)
-    return sum(get_op_kind(equation) in kinds for equation in equations)
+    return sum(map(is_contraction, equations))

@@ -2,7 +2,7 @@
 
 import contextlib
 from collections.abc import Sequence
-from typing import Any, Protocol, Self
+from typing import Any, Protocol
 
 import jax
 from jax.sharding import Mesh
@@ -34,15 +34,8 @@ class LowerableStep(Protocol):
         """The name with which its errors begin."""
 
     @property
-    def policy(self) -> MemoryPolicy:
-        """Its memory savings."""
-
-    @property
     def xla_options(self) -> CompilerOptions | None:
         """Its options, unless it has none and ``lower`` compares the programs of the processes."""
-
-    def with_policy(self, policy: MemoryPolicy) -> Self:
-        """Builds the same step with other memory savings."""
 
     def lower(self) -> jax.stages.Lowered:
         """Traces and lowers the step."""

@@ -15,7 +15,7 @@ from jdml.compiler.planning.float8 import describe_float8
 from jdml.compiler.task import LossTask
 from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import NoEffectWarning, NumericalWarning
-from jdml.tracing.primitives import OpKind, get_op_kind
+from jdml.tracing.primitives import is_contraction
 from jdml.tracing.walk import describe_location, get_dtype, source_line, walk_equations
 
 _MIN_REPORTED_FRACTION = 0.25
@@ -111,7 +111,7 @@ def _warn_of_unscaled_float16(task: LossTask) -> None:
 def _find_matmul(task: LossTask, dtype: str) -> JaxprEqn | None:
     """Returns the loss's first matmul or convolution in this dtype, if there is one."""
     for equation in walk_equations(task.jaxpr):
-        is_matmul = get_op_kind(equation) in (OpKind.MATMUL, OpKind.CONVOLUTION)
+        is_matmul = is_contraction(equation)
         if is_matmul and get_dtype(equation.invars[0]) == dtype:
             return equation
     return None

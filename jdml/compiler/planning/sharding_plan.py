@@ -9,7 +9,7 @@ Each choice is a ``Decision``: a ``value``, who chose it (the user or jdml), and
 
 import dataclasses
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, Self
 
 import jax
 from jax.sharding import Mesh, PartitionSpec
@@ -26,6 +26,7 @@ from jdml.compiler.loss_passes.ragged_dot.group import find_ragged_dots
 from jdml.compiler.options import PlanOptions
 from jdml.compiler.planning import attention, fsdp_exchange
 from jdml.compiler.planning.budget import compute_available_budget
+from jdml.compiler.planning.codec import choose_exchange
 from jdml.compiler.planning.costs import TaskCosts, find_unestimated_operation
 from jdml.compiler.planning.experts import recommend_expert_axis
 from jdml.compiler.planning.float8 import check_float8_device
@@ -33,27 +34,69 @@ from jdml.compiler.planning.hidden_layers import describe_hidden_layers
 from jdml.compiler.planning.mesh import build_mesh, mesh_to_layout, resolve_mesh
 from jdml.compiler.planning.mesh_search import describe_few_examples, plan_mesh
 from jdml.compiler.planning.network import recommend_remedy
+from jdml.compiler.planning.pipeline import with_stages
 from jdml.compiler.planning.positions import choose_positions, shards_positions
 from jdml.compiler.planning.precision import describe_dtype_costs, describe_precision
 from jdml.compiler.planning.ragged import apply_grouped_matmuls
-from jdml.compiler.step_plan import NO_REMAT, Decision, StepPlan, get_decision_source
+from jdml.compiler.step_plan import Decision, StepPlan, get_decision_source
 from jdml.compiler.task import LossTask
 from jdml.runtime.deep_calls import with_stack_room
 from jdml.runtime.messages import agree
 from jdml.runtime.plan_store import PlanEntry, PlanStore
 from jdml.runtime.wording import counted
 from jdml.sharding import specs as specs_by_rules
-from jdml.sharding.paths import broadcast_specs
+from jdml.sharding.paths import broadcast_specs, leaves_with_paths
 from jdml.sharding.platforms import first_device
+from jdml.sharding.rules import list_spec_axes
+from jdml.sharding.trees.divisibility import count_shards
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class PlannedLoss[TaskT: LossTask]:
+    """A loss with its cost models, and its plan without the memory savings that jdml chooses."""
+
+    task: TaskT
+    plan: StepPlan
+    costs: TaskCosts
+
+    def with_plan(self, **decisions: Any) -> Self:
+        """Returns the loss with these entries of its plan replaced."""
+        return dataclasses.replace(self, plan=dataclasses.replace(self.plan, **decisions))
+
+    def with_task(self, **changes: Any) -> Self:
+        """Returns the loss with these fields of its task replaced, also in its cost models."""
+        task = self.task.replace(**changes)
+        costs = TaskCosts(
+            self.costs.task.replace(**changes), self.costs.devices, task.options.remat
+        )
+        return dataclasses.replace(self, task=task, costs=costs)
+
+    def with_pipeline_and_codec(self) -> Self:
+        """Completes a plan whose specs are final, except for the axis ``stage``."""
+        loss = self.with_plan(fsdp_exchange=choose_exchange(self.task, self.plan))
+        return dataclasses.replace(self, plan=with_stages(self.task, loss.plan))
+
+    def with_pipeline_messages(self, lines: Sequence[str]) -> Self:
+        """Returns the loss with the sentences that explain its pipeline."""
+        return self.with_plan(stages=dataclasses.replace(self.plan.stages, effects=tuple(lines)))
+
+    def count_gradient_bytes(self, mesh: Mesh) -> int:
+        """Returns the memory per device of one gradient."""
+        specs = dict(leaves_with_paths(self.plan.specs.value))
+        num_bytes = 0
+        for path, param in leaves_with_paths(self.task.trained):
+            num_shards = count_shards(list_spec_axes(specs[path]), mesh)
+            num_bytes += param.size * param.dtype.itemsize // num_shards
+        return num_bytes
 
 
 @with_stack_room
-def choose_sharding[LossTaskT: LossTask](
+def plan_loss[LossTaskT: LossTask](
     task: LossTaskT,
     step_arrays: PyTree,
     mesh: Decision[Mesh] | None = None,
     store: PlanStore | None = None,
-) -> tuple[LossTaskT, StepPlan, TaskCosts, list[str]]:
+) -> tuple[PlannedLoss[LossTaskT], list[str]]:
     """Chooses the kernels, the mesh and the specs for a loss.
 
     Args:
@@ -62,8 +105,7 @@ def choose_sharding[LossTaskT: LossTask](
       store: Keeps the result of the search for a mesh.
 
     Returns:
-      The task with its kernels, a plan without a pipeline or memory savings, the cost models of the
-      loss, and messages on its precision and kernels.
+      The loss with a plan that has no pipeline yet, and messages on its precision and kernels.
     """
     options = task.options
     if mesh is None and not options.plans_mesh:
@@ -90,12 +132,12 @@ def choose_sharding[LossTaskT: LossTask](
     task, ragged_notes = apply_grouped_matmuls(task, device, len(devices))
     fusion = attention.choose_fusion(task, device)
     task, fusion = attention.with_shardable_cudnn(task, fusion, known_mesh)
-    fused_loss = apply_attention_fusion(task, fusion.value, device)
+    fused_loss = apply_attention_fusion(task, fusion, device)
     costs = TaskCosts(task.replace(loss=fused_loss), devices, options.remat)
 
     # 2. Choose the mesh.
     if mesh is None:
-        mesh = _choose_mesh(task, costs, step_arrays, attention.memory_advice(fusion.value), store)
+        mesh = _choose_mesh(task, costs, step_arrays, attention.memory_advice(fusion), store)
     notes = [*precision_notes, *_describe_dtype_costs(task, costs, mesh.value), *ragged_notes]
     notes += describe_few_examples(task, mesh)
     if not task.has_custom_pipeline:  # Its custom derivative is jdml's own.
@@ -106,7 +148,7 @@ def choose_sharding[LossTaskT: LossTask](
 
     # 3. Choose the sharding of the weights and of each example.
     specs = _choose_specs(task, mesh.value)
-    positions = choose_positions(task, mesh.value, specs.value, fusion.value, fused_loss)
+    positions = choose_positions(task, mesh.value, specs.value, fusion, fused_loss)
     plan = StepPlan(
         mesh=mesh,
         specs=specs,
@@ -115,10 +157,8 @@ def choose_sharding[LossTaskT: LossTask](
         stages=Decision(None, mesh.chosen_by),
         fsdp_exchange=Decision(None, get_decision_source(options.fsdp_codec)),
         accumulate=Decision(task.accumulate, get_decision_source(options.accumulate != "auto")),
-        remat=Decision(NO_REMAT, get_decision_source(options.remat != "auto")),
-        num_chunks=Decision(1, "jdml"),
     )
-    return task, plan, costs, notes
+    return PlannedLoss(task, plan, costs), notes
 
 
 def resolve_user_mesh(options: PlanOptions) -> Decision[Mesh]:
@@ -180,18 +220,15 @@ def _choose_specs(task: LossTask, mesh: Mesh) -> Decision[PyTree]:
     specs: Any
     if options.specs is not None:
         specs = options.specs
-        reason = "as given"
     elif options.rules is not None:
         specs = specs_by_rules(task.params, mesh, options.rules)
-        reason = "by the given rules"
     else:
         specs = infer_param_specs(task, mesh)
-        reason = "inferred from the loss"
     # So far, one spec may stand for a whole subtree, and None for a replicated one.
     flat_specs = [spec or PartitionSpec() for spec in broadcast_specs(specs, task.params)]
     specs = jax.tree.unflatten(jax.tree.structure(task.params), flat_specs)
     is_given = options.specs is not None or options.rules is not None
-    return Decision(specs, get_decision_source(is_given), reason)
+    return Decision(specs, get_decision_source(is_given))
 
 
 def infer_param_specs(task: LossTask, mesh: Mesh) -> PyTree:

@@ -7,7 +7,6 @@ import jax
 from jax.sharding import Mesh
 
 from jdml._typing import PyTree
-from jdml.compiler.fallback import describe_fallback
 from jdml.compiler.gradient_passes.auto_sharding.weight_sharding import MIN_SIZE
 from jdml.compiler.loss_passes.attention.report import (
     REMAT_ADVICE,
@@ -50,7 +49,7 @@ def describe_positions(plan: StepPlan) -> list[str]:
     """Returns the messages on what the axis ``seq`` shards."""
     if plan.positions is None:
         return []
-    stores_scores = plan.attention.value.stores_scores
+    stores_scores = plan.attention.stores_scores
     return list(plan.positions.unfused_lines if stores_scores else plan.positions.lines)
 
 
@@ -77,27 +76,21 @@ def is_large_attention(site: Site, num_parts: int) -> bool:
     return site.calls * site.scores_bytes >= _LARGE_SCORES * num_parts
 
 
-def describe_memory(plan: StepPlan, memory_use: str = "") -> list[str]:
+def describe_memory(plan: StepPlan, memory_use: str) -> list[str]:
     """Describes chunking, rematerialization, the step's memory use, and gradient accumulation.
 
-    The plan's memory must have been checked. ``memory_use`` replaces the clause on its size.
+    The plan's memory must have been checked. ``memory_use`` is the clause on its size.
     """
     assert plan.memory is not None
-    remat = plan.remat.value
-    memory_use = memory_use or plan.remat.reason
+    remat = plan.remat
     if remat == NO_REMAT:
         recomputed = f"{memory_use}, and jdml adds no gradient checkpointing"
     else:
         recomputed = f"{remat.describe(plan.memory.num_blocks)}, and {memory_use}"
-    lines = [*plan.num_chunks.effects, recomputed, *plan.accumulate.effects]
+    lines = [*plan.memory.chunk_lines, recomputed, *plan.accumulate.effects]
     if plan.is_plain:
         lines.append("XLA shards the activations, which is faster here than jdml's constraints")
     return lines
-
-
-def describe_optimizations(plan: StepPlan) -> list[str]:
-    """Returns a message if the step has fallen back."""
-    return [] if plan.is_optimized.value else [describe_fallback(plan.is_optimized.reason)]
 
 
 def describe_attention(plan: StepPlan) -> list[str]:
@@ -107,12 +100,12 @@ def describe_attention(plan: StepPlan) -> list[str]:
 
 
 def _get_final_report(plan: StepPlan) -> AttentionReport:
-    attention = plan.attention.value
+    attention = plan.attention
     return attention.report.with_stored_scores() if attention.stores_scores else attention.report
 
 
 def _describe_site(site: Site, plan: StepPlan) -> str:
-    remat = plan.remat.value
+    remat = plan.remat
     checkpoints_all_layers = remat.fraction == 1 or remat.others != "none"
     if checkpoints_all_layers and site.change == REMAT_ADVICE:
         site = site._replace(change=None)

@@ -87,7 +87,7 @@ def _find_recomputation(
     equations = (equation for task, _ in losses for equation in walk_equations(task.jaxpr))
     if options.remat not in ("auto", "none"):
         remedy = "remat='auto' recomputes only as much as the memory requires"
-    elif any(plan.remat.value != NO_REMAT for plan in plans):
+    elif any(plan.remat != NO_REMAT for plan in plans):
         remedy = f"the step recomputes less with {_name_more_memory(options)}"
     elif any(map(is_checkpoint, equations)):
         remedy = "remove the model's jax.checkpoint; remat='auto' adds what the memory requires"
@@ -133,7 +133,7 @@ def _find_unfused_attention(time: StepTime, plans: Sequence[StepPlan]) -> Iterat
     """Yields one loss for all unfused attention, named after the slowest."""
     by_site = []
     for plan in plans:
-        for site in plan.attention.value.report.kept:
+        for site in plan.attention.report.kept:
             # Without a kernel, fused attention saves memory but no time.
             if site.change and site.choice is not None and site.choice.backend is not TILED:
                 scores_bytes = site.calls * site.scores_bytes / plan.mesh.value.size

@@ -304,9 +304,9 @@ class StepAnalysis:
         """Returns the batch dim of intermediate arrays, or None for those without one."""
         return self.detection.find_dims(arrays)
 
-    def build_marked_graph(self, weights: Sequence[int]) -> DataflowGraph:
+    def build_marked_graph(self, weights: Sequence[int], iterations: int = 1) -> DataflowGraph:
         """Returns a new graph for sharding inference, with the batch and these weights marked."""
-        graph = build_graph(self.graph.jaxpr)
+        graph = build_graph(self.graph.jaxpr, while_iterations=iterations)
         graph.has_gradients = bool(self.plain_gradient_lines)
         leaves = graph.scope.arguments
         batch = {leaves[index]: leaves[index].dims[dim] for index, dim in self.batch_dims.items()}

@@ -13,7 +13,7 @@ from jdml.custom_step.gradient_call import gradient_p
 from jdml.custom_step.outer_code.lone_products import find_lone_products
 from jdml.custom_step.workers.draws import find_per_example_draws
 from jdml.tracing.dataflow import NO_LABELS, Labels, propagate_labels
-from jdml.tracing.primitives import OpKind, get_op_kind
+from jdml.tracing.primitives import is_contraction
 from jdml.tracing.walk import get_bodies, get_shape
 
 _FROM_EXAMPLES: Labels = frozenset({"examples"})
@@ -70,7 +70,7 @@ class ExampleFlow:
         return None
 
     def _is_layer(self, equation: JaxprEqn, operands: list[Labels]) -> bool:
-        if get_op_kind(equation) not in (OpKind.MATMUL, OpKind.CONVOLUTION):
+        if not is_contraction(equation):
             return False
         # A preconditioner such as K-FAC's is made of examples too, but has no batch dim.
         has_batch_dim = get_operand_shapes(equation) in self._layer_shapes

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from jax.extend.core import Jaxpr, JaxprEqn
 
 from jdml._checks import abridged
-from jdml.compiler.analysis.weight_sources import WeightSources, is_contraction, label_weights
+from jdml.compiler.analysis.weight_sources import WeightSources, label_weights
 from jdml.compiler.float8_dot import is_float8_dot
 from jdml.compiler.loss_passes.float8 import Layer, find_layers, locate_contractions, revert_float8
 from jdml.compiler.loss_passes.float8_copies import (
@@ -26,11 +26,12 @@ from jdml.compiler.loss_passes.precision import apply_precision, round_copies
 from jdml.custom_step.analysis.roles import StepAnalysis
 from jdml.custom_step.analysis.sites import LossSite
 from jdml.custom_step.equation_paths import walk_paths
-from jdml.custom_step.gradient_call import TracedLoss, gradient_p
+from jdml.custom_step.gradient_call import TracedLoss, gradient_p, replace_losses
 from jdml.custom_step.options import CALLER
 from jdml.custom_step.outer_code.examples import ExampleFlow
 from jdml.tracing.dataflow import NO_LABELS, Labels, propagate_labels
-from jdml.tracing.walk import find_caller_of_jax, rewrite_jaxpr
+from jdml.tracing.primitives import is_contraction
+from jdml.tracing.walk import find_caller_of_jax
 
 Sites = dict[TracedLoss, LossSite]
 """For each planned loss in a trace, which of its operands are weights and which are examples."""
@@ -124,14 +125,8 @@ class _StepLayers:
         losses: dict[TracedLoss, TracedLoss] = {}
         for loss, jaxpr in self._losses.items():
             losses[loss] = dataclasses.replace(loss, jaxpr=revert_float8(jaxpr, layers))
-
-        def replace(equation: JaxprEqn) -> list[JaxprEqn]:
-            if equation.primitive is gradient_p and (loss := equation.params["loss"]) in losses:
-                return [equation.replace(params=equation.params | {"loss": losses[loss]})]
-            return [equation]
-
         sites = {losses[loss]: site for loss, site in self._sites.items()}
-        return rewrite_jaxpr(step, replace), sites
+        return replace_losses(step, losses), sites
 
     def find_copies(self, step: Jaxpr) -> list[Copy]:
         """Returns the copies in the trace, or in a rewrite of it that has the same losses."""

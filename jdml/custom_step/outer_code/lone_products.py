@@ -12,7 +12,7 @@ trained model and its copies have no lone products, because a policy and its ref
 as the loss does. A copy is recognized by the source line and the shape of a trained product.
 """
 
-from collections.abc import Collection, Hashable
+from collections.abc import Hashable
 from typing import NamedTuple
 
 from jax.extend.core import Jaxpr, JaxprEqn
@@ -20,9 +20,10 @@ from jax.extend.core import Jaxpr, JaxprEqn
 from jdml.custom_step.analysis.roles import StepAnalysis
 from jdml.custom_step.equation_paths import EquationPath, to_label_rule
 from jdml.custom_step.gradient_call import find_gradient_calls, gradient_p
+from jdml.tracing.components import find_components
 from jdml.tracing.dataflow import NO_LABELS, Labels, propagate_labels
 from jdml.tracing.linearity import is_affine
-from jdml.tracing.primitives import CONTROL_FLOW, OpKind, get_op_kind
+from jdml.tracing.primitives import CONTROL_FLOW, get_op_kind, is_contraction
 from jdml.tracing.walk import describe_location, get_shape, get_size
 
 
@@ -52,7 +53,9 @@ def find_lone_products(
     for link in links:
         if link.is_activated and products.has_different_weights(link):
             in_networks.update((link.first, link.second))
-    lone = frozen - _add_neighbors(in_networks, list(filter(products.shares_argument, links)))
+    neighbors = [(link.first, link.second) for link in links if products.shares_argument(link)]
+    groups = find_components(list(frozen), neighbors)
+    lone = {path for group in groups if in_networks.isdisjoint(group) for path in group}
     trained = _identify_trained_products(step) if lone else set()
     return {path for path in lone if _identify(path[-1], weight_positions[path]) not in trained}
 
@@ -66,7 +69,7 @@ def _identify_trained_products(step: Jaxpr) -> set[Hashable]:
     found: set[Hashable] = set()
 
     def record(equation: JaxprEqn, operands: list[Labels]) -> None:
-        if get_op_kind(equation) in (OpKind.MATMUL, OpKind.CONVOLUTION):
+        if is_contraction(equation):
             found.update(_identify(equation, position) for position in (0, 1) if operands[position])
 
     for call in find_gradient_calls(step):
@@ -75,18 +78,6 @@ def _identify_trained_products(step: Jaxpr) -> set[Hashable]:
         labels[: loss.num_params] = [frozenset({"parameters"})] * loss.num_params
         propagate_labels(loss.jaxpr, labels, record)
     return found
-
-
-def _add_neighbors(products: set[EquationPath], links: Collection[_Link]) -> set[EquationPath]:
-    """Returns the products, and all others that these links connect with them."""
-    connected = set(products)
-    while True:
-        num_connected = len(connected)
-        for link in links:
-            if link.first in connected or link.second in connected:
-                connected.update((link.first, link.second))
-        if len(connected) == num_connected:
-            return connected
 
 
 class _ProductSequence:

@@ -16,7 +16,7 @@ from jdml.custom_step.gradient_call import find_gradient_calls
 from jdml.custom_step.outer_code.examples import ExampleFlow
 from jdml.custom_step.outer_code.float8 import Float8Alignment, Sites
 from jdml.tracing.dataflow import collect_outputs, filter_variables
-from jdml.tracing.primitives import OpKind, get_op_kind
+from jdml.tracing.primitives import is_contraction
 from jdml.tracing.walk import describe_location, source_line, walk_equations
 
 
@@ -80,7 +80,7 @@ def _make_model_check(step: Jaxpr, flow: ExampleFlow) -> Callable[[JaxprEqn], bo
     lines_in_losses = set()
     for call in find_gradient_calls(step):
         for equation in walk_equations(call.params["loss"].jaxpr):
-            if get_op_kind(equation) in (OpKind.MATMUL, OpKind.CONVOLUTION):
+            if is_contraction(equation):
                 lines_in_losses.add(source_line(equation))
 
     def is_in_model(equation: JaxprEqn) -> bool:

@@ -30,10 +30,6 @@ _DEFAULT_REASON = (
 )
 
 
-class MergeMismatchError(ValueError):
-    """On its mesh, a step has other code around a loss than the planner has seen."""
-
-
 class MergedSites:
     """The losses of a step as they are planned. Until :meth:`merge`, they are as written.
 
@@ -112,7 +108,7 @@ class MergedSites:
         for loss, site in sites.items():
             if site in self._merged or _list_shapes(loss) != _list_shapes(site.loss):
                 self.differs_on_mesh = True
-                raise MergeMismatchError(
+                raise ValueError(
                     f"{CALLER}: two traces of the step differ around the loss at {site.line}. If "
                     "the model runs other code on a mesh, pass mesh=, or call it inside the loss."
                 )

@@ -8,7 +8,7 @@ The step's own mesh has the same devices as the home mesh, in the same order.
 
 import dataclasses
 import functools
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import jax
@@ -34,7 +34,6 @@ from jdml.compiler.planning.reading import (
     rereads_weights,
 )
 from jdml.compiler.step_plan import Decision
-from jdml.custom_step.analysis.roles import StepAnalysis
 from jdml.custom_step.reading.copy import WeightCopy, separate_weight_work
 from jdml.custom_step.reading.roles import find_caches, find_model_leaves, find_resting_leaves
 from jdml.custom_step.signature import ProgramSignature
@@ -139,7 +138,7 @@ def may_gain_from_copy(signature: ProgramSignature) -> bool:
     step = analysis.step
     if analysis.is_training or signature.workers or not analysis.outer_contractions:
         return False
-    if step.options.has_pins or step.options.rules is not None or not step.is_planned:
+    if step.options.has_pins or step.options.rules is not None:
         return False
     if step.tracer.needs_explicit_axes or signature.user_mesh.axes_without_role:
         return False
@@ -147,23 +146,11 @@ def may_gain_from_copy(signature: ProgramSignature) -> bool:
     if analysis.weights.isdisjoint(weights):
         return False
     is_large = analysis.count_bytes(weights) >= _MIN_BYTES_TO_COPY
-    return is_large or bool(find_caches(analysis)) or _has_loop(analysis)
-
-
-def _has_loop(analysis: StepAnalysis) -> bool:
-    graph = build_graph(analysis.graph.jaxpr, while_iterations=ASSUMED_ITERATIONS)
-    _mark_leaves(graph, analysis, dict(enumerate(graph.scope.arguments)), sorted(analysis.weights))
-    return rereads_weights(graph)
-
-
-def _mark_leaves(
-    graph: DataflowGraph,
-    analysis: StepAnalysis,
-    leaves: Mapping[int, GraphArray],
-    weight_positions: Iterable[int],
-) -> None:
-    batch = {leaves[index]: leaves[index].dims[dim] for index, dim in analysis.batch_dims.items()}
-    mark_arguments(graph, [graph.scope.arguments[i] for i in weight_positions], batch)
+    if is_large or find_caches(analysis):
+        return True
+    return rereads_weights(
+        analysis.build_marked_graph(sorted(analysis.weights), ASSUMED_ITERATIONS)
+    )
 
 
 def _count_argument_bytes(signature: ProgramSignature) -> int:
@@ -262,7 +249,8 @@ class _CopyPlanner:
         graph = build_graph(jaxpr, while_iterations=ASSUMED_ITERATIONS)
         graph.has_gradients = True  # So no collectives are added for a backward pass.
         arrays = dict(zip(self._others, graph.scope.arguments[len(prepared) :], strict=True))
-        _mark_leaves(graph, self._analysis, arrays, range(len(prepared)))
+        batch = {arrays[i]: arrays[i].dims[dim] for i, dim in self._analysis.batch_dims.items()}
+        mark_arguments(graph, list(graph.scope.arguments[: len(prepared)]), batch)
         return graph, arrays
 
     @functools.cached_property

@@ -21,7 +21,12 @@ from jdml._internals.axes import binding_axes
 from jdml.aggregate.description import standing_in
 from jdml.compiler.gradient_passes.accumulation.averaging_differences import repeat_batch
 from jdml.custom_step.arguments import FlatUserStep, StepTrace
-from jdml.custom_step.gradient_call import TracedLoss, find_gradient_calls, gradient_p
+from jdml.custom_step.gradient_call import (
+    TracedLoss,
+    find_gradient_calls,
+    gradient_p,
+    replace_losses,
+)
 from jdml.custom_step.workers.finite_guards import with_agreed_guards
 from jdml.custom_step.workers.shared_loss import SharedLoss
 from jdml.sharding.mesh import WORKERS
@@ -95,15 +100,7 @@ class FlatWorkerStep(FlatUserStep):
             own_loss, whole_loss = (call.params["loss"] for call in calls[number])
             with calls[number][0].ctx.manager:
                 replacements[own_loss] = shared.apply(own_loss, whole_loss, sharing.num_workers)
-
-        def replace(equation: JaxprEqn) -> list[JaxprEqn]:
-            if equation.primitive is not gradient_p or equation.params["loss"] not in replacements:
-                return [equation]
-            loss = replacements[equation.params["loss"]]
-            effects = equation.effects | loss.jaxpr.effects
-            return [equation.replace(params={**equation.params, "loss": loss}, effects=effects)]
-
-        return rewrite_jaxpr(step, functools.cache(replace))
+        return replace_losses(step, replacements)
 
 
 def trace_with_mean_methods(

@@ -16,15 +16,13 @@ from jdml._typing import PyTree
 from jdml.aggregate.description import MethodDescription, PlacedMethod, recording_updates
 from jdml.custom_step.options import CALLER
 from jdml.custom_step.signature import ProgramSignature
-from jdml.custom_step.workers.step_slices import (
-    evaluate_with_gradient,
-    make_zeros,
-    trace_with_stubs,
-)
+from jdml.custom_step.workers.loss_collectives import has_stubs
+from jdml.custom_step.workers.step_slices import evaluate_with_gradient
 from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import NoEffectWarning
 from jdml.sharding.mesh import WORKERS
 from jdml.step.build.workers.chain_order import check_order
+from jdml.tracing.call import make_zeros
 
 
 def check_methods(signature: ProgramSignature, initialized: Sequence[PlacedMethod]) -> set[int]:
@@ -69,15 +67,17 @@ def check_step_order(signature: ProgramSignature) -> set[int]:
     num_workers = signature.mesh.value.shape[WORKERS]
     types = analysis.trace.jaxpr.in_avals
     updated_params = [index for index in analysis.successors if index in analysis.params]
+    mesh = signature.layout.mesh.value if signature.sets_mesh else None
     overridden: set[int] = set()
 
     def chain(
         gradient: jax.Array, params: dict[int, Any], state: dict[int, Any]
     ) -> tuple[PyTree, PyTree]:
-        leaves = make_zeros(types)
+        leaves = make_zeros(list(types))
         for index, leaf in (params | state).items():
             leaves[index] = leaf
-        step = trace_with_stubs(signature, types, "markers")
+        with has_stubs("markers"):
+            step = analysis.step.trace(types, mesh).jaxpr
         results = evaluate_with_gradient(step, gradient, *leaves)
         new_params = [results[analysis.successors[index]] for index in updated_params]
         return new_params, {index: results[analysis.successors[index]] for index in state}

@@ -6,7 +6,6 @@ Of a loop around a gradient call, only the first iteration is evaluated, so that
 take the effects of an earlier update for part of the next.
 """
 
-from collections.abc import Sequence
 from typing import Any
 
 import jax
@@ -14,21 +13,10 @@ import jax.numpy as jnp
 from jax.extend.core import Jaxpr, JaxprEqn
 
 from jdml.custom_step.gradient_call import gradient_p
-from jdml.custom_step.signature import ProgramSignature
-from jdml.custom_step.workers.loss_collectives import has_stubs
+from jdml.tracing.call import make_zeros
 from jdml.tracing.interpret import bind_with_bodies, evaluate
 from jdml.tracing.primitives import OpKind, get_op_kind
-from jdml.tracing.walk import get_bodies, get_scan_counts, walk_bodies
-
-
-def trace_with_stubs(signature: ProgramSignature, types: Sequence[Any], kind: str) -> Jaxpr:
-    """Traces one worker's step, for a caller that has replaced the methods by ``standing_in``.
-
-    ``kind`` names the stubs in JAX's cache keys, so different stubs need different names.
-    """
-    mesh = signature.layout.mesh.value if signature.sets_mesh else None
-    with has_stubs(kind):
-        return signature.layout.analysis.step.trace(types, mesh).jaxpr
+from jdml.tracing.walk import get_bodies, get_scan_counts, get_shape, walk_bodies
 
 
 def evaluate_with_gradient(jaxpr: Jaxpr, gradient: jax.Array, *arguments: Any) -> list[Any]:
@@ -38,7 +26,7 @@ def evaluate_with_gradient(jaxpr: Jaxpr, gradient: jax.Array, *arguments: Any) -
         if equation.primitive is gradient_p:
             loss = equation.params["loss"]
             grads = [jnp.full_like(param, gradient) for param in operands[: loss.num_params]]
-            return grads + make_zeros(loss.jaxpr.out_avals)
+            return [*grads, *make_zeros(loss.jaxpr.out_avals)]
         if not _has_gradient_call(equation):
             return None
         functions = [
@@ -49,7 +37,7 @@ def evaluate_with_gradient(jaxpr: Jaxpr, gradient: jax.Array, *arguments: Any) -
         if kind is OpKind.SCAN:
             results = functions[0](*_get_body_arguments(equation, operands))
             pairs = zip(results, equation.outvars, strict=True)
-            return [_broadcast_to(result, variable.aval) for result, variable in pairs]
+            return [jnp.broadcast_to(result, get_shape(variable)) for result, variable in pairs]
         if kind is OpKind.COND:
             return bind_with_bodies(equation, functions, operands)
         return functions[0](*operands) if kind is OpKind.CALL else None
@@ -57,20 +45,10 @@ def evaluate_with_gradient(jaxpr: Jaxpr, gradient: jax.Array, *arguments: Any) -
     return evaluate(jaxpr, arguments, rule)
 
 
-def make_zeros(types: Sequence[Any]) -> list[jax.Array]:
-    """Returns an array of zeros for each type."""
-    return [jnp.zeros(array_type.shape, array_type.dtype) for array_type in types]
-
-
 def _get_body_arguments(equation: JaxprEqn, operands: list[Any]) -> list[Any]:
     """Returns the arguments of a scan's first iteration."""
     start = sum(get_scan_counts(equation))
     return [*operands[:start], *(stacked[0] for stacked in operands[start:])]
-
-
-def _broadcast_to(value: Any, array_type: Any) -> Any:
-    is_carry = jnp.shape(value) == array_type.shape
-    return value if is_carry else jnp.broadcast_to(value, array_type.shape)
 
 
 def _has_gradient_call(equation: JaxprEqn) -> bool:

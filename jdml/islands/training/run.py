@@ -23,6 +23,7 @@ from jdml.islands.protocol.scheduler import StepSettings
 from jdml.islands.store import open_store
 from jdml.islands.store.encryption import with_key
 from jdml.islands.training.hook import IslandHook
+from jdml.islands.training.info import JobInfo
 from jdml.islands.training.start import Start
 from jdml.islands.training.weights import DeviceWeights
 from jdml.runtime import storage
@@ -116,7 +117,7 @@ def run(
             "islands.run: leave out between; an island needs that hook for its own use."
         )
     grouped = group_options("islands.run", options)
-    grouped |= {"island": island, "shared": shared, "about": about, "files": files}
+    grouped |= {"island": island, "info": JobInfo(shared=shared, about=about, files=files)}
     return run_with(made, params, batches, folder, num_steps, **grouped)
 
 
@@ -131,25 +132,17 @@ def run_with(
     saving: SaveSettings,
     evaluation: EvalSettings,
     monitoring: MonitorSettings,
-    shared: Any = None,
-    about: Any = None,
-    files: Mapping[str, bytes] | None = None,
+    info: JobInfo,
     key: jax.Array | int = 0,
     model_state: PyTree = (),
     donate: bool = False,
-    private_weight: int = 0,
-    pooled: Mapping[str, Any] | None = None,
     begin: runs.StartFn | None = None,
     has_trained: bool = False,
-    count_repeats: runs.RepeatCounter | None = None,
 ) -> train.RunResult:
     """:func:`run`, with its settings in groups.
 
-    With ``pooled``, a job that this island creates counts the steps of all islands that have its
-    data, in units of this island's steps. The JSON goes into ``run.json``; its ``fewest`` is the
-    minimum number of sequential steps. ``has_trained`` means that ``params`` are not the job's
-    initial weights, but come from the run in ``folder``. ``private_weight`` is the weight of a step
-    in a round if the step has a privacy budget.
+    ``has_trained`` means that ``params`` are not the job's initial weights, but come from the run
+    in ``folder``.
 
     The function checks the settings, describes this launch in a ``Start``, joins the job, and
     then runs the ordinary training loop with an ``IslandHook``.
@@ -162,7 +155,7 @@ def run_with(
     if saving.keep_every:
         raise ValueError("islands.run: leave out keep_every; an island skips step numbers.")
     saving = dataclasses.replace(saving, restart_data=False)
-    shared = _plain(config if shared is None else shared)
+    shared = _plain(config if info.shared is None else info.shared)
     privacy = made.step.privacy
     budget = None if privacy is None else privacy.budget
     if island.require_privacy:
@@ -187,7 +180,7 @@ def run_with(
         tokens = monitoring.tokens_per_step or getattr(batches, "tokens_per_batch", samples)
     else:
         batch_digest = ""
-        tokens = (private_weight if budget else 0) or monitoring.tokens_per_step
+        tokens = (info.private_weight if budget else 0) or monitoring.tokens_per_step
         tokens = tokens or math.ceil(privacy.expected_batch_size)
     folder_path = storage.as_path(folder)
     scratch = Scratch(None if storage.scheme_of(folder_path) else folder_path)
@@ -204,9 +197,9 @@ def run_with(
             "frozen": weights.frozen,
             "model_state": [path for path, _ in leaves_with_paths(model_state)],
             "shared": shared,
-            "about": about,
+            "about": info.about,
         },
-        files=files or {},
+        files=info.files or {},
         layout=weights.transfer.layout,
         scratch=scratch,
         num_steps=num_steps,
@@ -215,8 +208,8 @@ def run_with(
         stream=batch_digest,
         has_trained=has_trained,
     )
-    if order is not None and pooled is not None:
-        start.spec["pooled"] = {**pooled, "corpus": order.corpus, "tokens": tokens}
+    if order is not None and info.pooled is not None:
+        start.spec["pooled"] = {**info.pooled, "corpus": order.corpus, "tokens": tokens}
 
     island_key = (
         island.seed(key) if isinstance(key, int) else jax.random.fold_in(key, island.seed())
@@ -246,7 +239,6 @@ def run_with(
             donate=donate,
             begin=begin,
             is_island=True,
-            count_repeats=count_repeats,
         )
         if hook.error is not None:
             raise hook.error

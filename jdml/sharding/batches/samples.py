@@ -11,7 +11,7 @@ The default, 0, means the first dim of every leaf. A scalar has no dim, and is a
 
 import collections
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
@@ -63,6 +63,18 @@ def num_elements(tree: PyTree) -> int:
     return sum(x.size for x in jax.tree.leaves(tree))
 
 
+def tree_nbytes(tree: PyTree) -> int:
+    """Returns the total unsharded size of a pytree's arrays, which is equal in all processes."""
+    return sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(tree) if hasattr(x, "dtype"))
+
+
+def map_with_dims(function: Callable[..., Any], batch: PyTree, sample_dims: PyTree) -> PyTree:
+    """Applies ``function(leaf, its batch dim)`` to each leaf."""
+    leaves, structure = jax.tree.flatten(batch)
+    dims = resolve_sample_dims("step", batch, sample_dims)
+    return jax.tree.unflatten(structure, map(function, leaves, dims))
+
+
 def list_batch_sizes(batch: PyTree, sample_dims: PyTree) -> list[int]:
     """Returns the number of examples in each leaf that has some."""
     dims = resolve_sample_dims("step", batch, sample_dims)
@@ -82,9 +94,7 @@ def split_batch_shapes(batch: PyTree, sample_dims: PyTree, count: int) -> PyTree
         shape = [size // count if i == dim else size for i, size in enumerate(x.shape)]
         return jax.ShapeDtypeStruct(shape, x.dtype)
 
-    leaves, structure = jax.tree.flatten(batch)
-    dims = resolve_sample_dims("step", batch, sample_dims)
-    return jax.tree.unflatten(structure, map(split_leaf, leaves, dims))
+    return map_with_dims(split_leaf, batch, sample_dims)
 
 
 def describe_examples(batch: PyTree, sample_dims: PyTree) -> str:

@@ -19,9 +19,9 @@ from jdml.compiler.costs.chips.device_memory import MemoryBudget
 from jdml.compiler.planning.budget import compute_available_budget
 from jdml.compiler.planning.loop.stored import StoredPlan
 from jdml.compiler.planning.memory_errors import StepTooLargeError
+from jdml.compiler.planning.sharding_plan import PlannedLoss
 from jdml.compiler.step_plan import fits_by_estimate, is_in_doubt
 from jdml.step.build.program import StepProgram
-from jdml.step.layout.losses import PlannedLoss
 from jdml.step.layout.step_layout import StepFunction, StepLayout
 from jdml.step.search.compile import CompiledProgram, compile_step
 from jdml.step.search.options import CompileOptions, OtherLayouts, Variant

@@ -8,18 +8,17 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
-import jax.numpy as jnp
 from flax import nnx
 
 from jdml._internals.graphs import update_objects
 from jdml._typing import PyTree
 from jdml.sharding.paths import as_pytree, holds_modules
 from jdml.sharding.specs import is_node
-from jdml.sharding.trees.divisibility import get_leaf_shape
 from jdml.step.call import donation
 from jdml.step.capture.leaves import StaticLeaf, restore_leaves, split_off_nodes, wrap_static
 from jdml.step.capture.parameters import read_parameters
 from jdml.step.capture.refs import find_refs, to_ref_values
+from jdml.tracing.signature import is_key_like
 
 
 class CallArguments(NamedTuple):
@@ -159,9 +158,4 @@ def parameter_positions(function: Callable[..., Any]) -> dict[str, int]:
 
 def is_unbatched(x: Any) -> bool:
     """Checks whether a leaf has no batch dim: a scalar or a PRNG key, including legacy keys."""
-    dtype, shape = jnp.result_type(x), get_leaf_shape(x)
-    return (
-        not shape
-        or jnp.issubdtype(dtype, jax.dtypes.prng_key)
-        or (dtype == jnp.uint32 and shape == (2,))
-    )
+    return not x.shape or is_key_like(x)

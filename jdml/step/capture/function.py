@@ -1,7 +1,7 @@
 """Turns a user's step, which may update NNX objects in place, into a pure function of arrays.
 
 ``jit_step`` and ``jdml.jit`` trace this function instead of the user's. After the compiled call,
-``update_modules`` and ``assemble_result`` apply its results to the caller's objects. For bare
+``assemble_result`` applies its results to the caller's objects. For bare
 variables, see :mod:`.variables`.
 """
 
@@ -216,7 +216,7 @@ class PureStep:
         self.written_back = pairs
         self.kept = set(jax.tree.leaves(list_variables(args))) - pairs.keys()
 
-    def update_modules(self, call: CallArguments, variables: PyTree) -> None:
+    def _update_modules(self, call: CallArguments, variables: PyTree) -> None:
         """Applies the step's changes to the caller's NNX objects."""
         if self.ref_leaves:
             variables = to_refs(variables, call.refs)
@@ -229,8 +229,12 @@ class PureStep:
         apply_structure(modules, self._new_structure, variables)
         update_objects(modules, variables)  # for arrays in a plain container beside the objects
 
-    def assemble_result(self, call: CallArguments, outputs: Sequence[Any]) -> Any:
-        """Converts the outputs to the function's result, after :meth:`update_modules`."""
+    def assemble_result(
+        self, call: CallArguments, variables: PyTree, outputs: Sequence[Any]
+    ) -> Any:
+        """Updates the caller's NNX objects, and converts the outputs to the function's result."""
+        if call.modules:
+            self._update_modules(call, variables)
         if self.ref_leaves:
             *outputs, values = outputs
             for index, value in zip(self._bare_refs, values, strict=True):
@@ -296,9 +300,7 @@ def evaluate_shapes(caller: str, function: Callable[..., Any], call: CallArgumen
     copies = nnx.clone(call.modules, graph=True)
     state = nnx.state(tuple(copies.values()), graph=True)
     call = call._replace(modules=copies, variables=state, originals=call.args, refs={})
-    if copies:
-        pure.update_modules(call, variables)
-    return pure.assemble_result(call, outputs)
+    return pure.assemble_result(call, variables, outputs)
 
 
 def number_leaves(tree: PyTree) -> PyTree:

@@ -1,84 +1,19 @@
-"""Plans each loss of a step, and turns that plan into the settings of its gradient.
-
-A task describes a loss to the compiler, which chooses the mesh, the weights' specs and the kernels.
-The entry point may then override specs, before the plan gets its pipeline and FSDP's codec.
-"""
+"""Turns the plan of a loss into the settings of its gradient, also for batches of other shapes."""
 
 import dataclasses
 import math
-from collections.abc import Sequence
-from typing import Any, Self
+from typing import Any
 
 from jax.sharding import Mesh
 
 from jdml._typing import PyTree
 from jdml.compiler.gradient_passes.accumulation.planner import round_up_to_divisor
-from jdml.compiler.planning.codec import choose_exchange
-from jdml.compiler.planning.costs import TaskCosts
-from jdml.compiler.planning.pipeline import with_stages
-from jdml.compiler.planning.sharding_plan import choose_sharding
+from jdml.compiler.planning.sharding_plan import PlannedLoss
 from jdml.compiler.step_plan import Decision, StepPlan
 from jdml.compiler.task import LossTask
-from jdml.runtime.plan_store import PlanStore
 from jdml.sharding.batches.samples import split_batch_shapes
 from jdml.sharding.mesh import get_batch_axes
-from jdml.sharding.paths import leaves_with_paths
-from jdml.sharding.rules import list_spec_axes
 from jdml.sharding.trees.divisibility import count_shards
-
-
-@dataclasses.dataclass(frozen=True, eq=False)
-class PlannedLoss[TaskT: LossTask]:
-    """A loss with its cost models, and its plan without the memory savings that jdml chooses."""
-
-    task: TaskT
-    plan: StepPlan
-    costs: TaskCosts
-
-    def with_plan(self, **decisions: Any) -> Self:
-        """Returns the loss with these entries of its plan replaced."""
-        return dataclasses.replace(self, plan=dataclasses.replace(self.plan, **decisions))
-
-    def with_task(self, **changes: Any) -> Self:
-        """Returns the loss with these fields of its task replaced, also in its cost models."""
-        task = self.task.replace(**changes)
-        costs = TaskCosts(
-            self.costs.task.replace(**changes), self.costs.devices, task.options.remat
-        )
-        return dataclasses.replace(self, task=task, costs=costs)
-
-    def with_pipeline_and_codec(self) -> Self:
-        """Completes a plan whose specs are final, except for the axis ``stage``."""
-        loss = self.with_plan(fsdp_exchange=choose_exchange(self.task, self.plan))
-        return dataclasses.replace(self, plan=with_stages(self.task, loss.plan))
-
-    def with_pipeline_messages(self, lines: Sequence[str]) -> Self:
-        """Returns the loss with the sentences that explain its pipeline."""
-        return self.with_plan(stages=dataclasses.replace(self.plan.stages, effects=tuple(lines)))
-
-    def count_gradient_bytes(self, mesh: Mesh) -> int:
-        """Returns the memory per device of one gradient."""
-        specs = dict(leaves_with_paths(self.plan.specs.value))
-        num_bytes = 0
-        for path, param in leaves_with_paths(self.task.trained):
-            num_shards = count_shards(list_spec_axes(specs[path]), mesh)
-            num_bytes += param.size * param.dtype.itemsize // num_shards
-        return num_bytes
-
-
-def plan_loss[TaskT: LossTask](
-    task: TaskT, arrays: PyTree, mesh: Decision[Mesh] | None, store: PlanStore | None = None
-) -> tuple[PlannedLoss[TaskT], list[str]]:
-    """Chooses the mesh, the specs and the kernels; returns messages on them too. Compiles nothing.
-
-    Args:
-      task: The loss.
-      arrays: The step's arrays, which are not deducted from the memory budget.
-      mesh: The mesh, unless it is to be chosen.
-      store: Keeps the result of the search for a mesh.
-    """
-    task, plan, costs, notes = choose_sharding(task, arrays, mesh, store)
-    return PlannedLoss(task, plan, costs), notes
 
 
 def adapt_to_batch[TaskT: LossTask](loss: PlannedLoss[TaskT], batch: PyTree) -> PlannedLoss[TaskT]:

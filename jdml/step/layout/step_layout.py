@@ -15,11 +15,11 @@ from jdml._typing import PyTree
 from jdml.compiler.options import PlanOptions
 from jdml.compiler.planning.loop.forward import ForwardRefusal
 from jdml.compiler.planning.planned_step import get_compiler_options
+from jdml.compiler.planning.sharding_plan import PlannedLoss
 from jdml.compiler.step_plan import Decision, MemoryPolicy
 from jdml.compiler.xla_options import CompilerOptions
 from jdml.runtime.plan_store import PlanStore
 from jdml.step.build.gradients.loss_gradient import LossGradient
-from jdml.step.layout.losses import PlannedLoss
 from jdml.step.layout.roles import Roles
 
 

@@ -159,7 +159,7 @@ class CompiledProgram[FunctionT: StepFunction]:
         if isinstance(choice.space, TrainingSpace):
             self.plan = choice.space.explain_choice(choice)
         if choice.fallback_reason and self.plan is not None:
-            self.plan = self.plan.after_fallback(choice.fallback_reason)
+            self.plan = self.plan.without_optimizations()
 
     def read_memory(self, compiled: jax.stages.Compiled) -> MemoryUse:
         """Returns the memory of this step's compiled program."""

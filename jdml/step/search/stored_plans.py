@@ -6,7 +6,7 @@ and measured like any other, and it cannot change a result. A *variant* is one l
 the first is named "".
 """
 
-from typing import Any, NamedTuple
+from typing import Any
 
 from jdml.compiler.planning.loop.stored import StoredPlan, read_stored_plan
 from jdml.compiler.planning.sharding_plan import store_mesh
@@ -18,18 +18,12 @@ from jdml.step.search.options import CompileOptions, Variant
 from jdml.step.search.spaces import build_baseline, list_variants
 
 
-class RecalledPlan(NamedTuple):
-    """A stored plan, if there is one, with the step on its mesh and its entry in the cache."""
-
-    variant: Variant[Any]
-    stored: StoredPlan | None
-    entry: PlanEntry
-
-
-def recall_plan(first: Variant[Any], options: CompileOptions) -> RecalledPlan:
+def recall_plan(
+    first: Variant[Any], options: CompileOptions
+) -> tuple[Variant[Any], StoredPlan | None, PlanEntry]:
     """Returns the plan of a checkpoint, of an earlier search or of the cache. Compiles nothing.
 
-    Every process must call this.
+    The plan comes with the step on its mesh, and its cache entry. Every process must call this.
     """
     entry = _find_entry(first.step.layout, options)
     checked = options.checked
@@ -42,8 +36,8 @@ def recall_plan(first: Variant[Any], options: CompileOptions) -> RecalledPlan:
             continue
         # Only a checkpoint's plan may come from another step, such as before a change of the model.
         if stored is not options.saved or _was_made_for(stored, variant.step.layout):
-            return RecalledPlan(variant, stored, entry)
-    return RecalledPlan(first, None, entry)
+            return variant, stored, entry
+    return first, None, entry
 
 
 def store_plan(

@@ -49,4 +49,4 @@ def settle_with_exact_matmuls(
 
 def _has_splash(plan: StepPlan) -> bool:
     """Checks whether any attention of a loss runs as splash attention, the kernel for TPUs."""
-    return any(site.implementation == "splash" for site in plan.attention.value.report.replaced)
+    return any(site.implementation == "splash" for site in plan.attention.report.replaced)

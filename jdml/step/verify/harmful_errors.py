@@ -24,7 +24,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jdml._typing import PyTree
-from jdml.sharding.batches.samples import resolve_sample_dims
+from jdml.sharding.batches.samples import map_with_dims
 from jdml.sharding.multihost.arrays import to_host
 from jdml.step.verify.exchange_errors import Entries, ExchangeCheck
 from jdml.step.verify.layout import move
@@ -152,9 +152,7 @@ def _resample(batch: PyTree, sample_dims: PyTree, seed: int) -> PyTree:
         rows = np.random.default_rng(seed).integers(x.shape[dim], size=x.shape[dim], dtype=np.int32)
         return jax.block_until_ready(jax.device_put(_take(x, rows, axis=dim), x.sharding))
 
-    leaves, structure = jax.tree.flatten(batch)
-    dims = resolve_sample_dims("verify", batch, sample_dims)
-    return jax.tree.unflatten(structure, map(resample, leaves, dims))
+    return map_with_dims(resample, batch, sample_dims)
 
 
 _take = jax.jit(jnp.take, static_argnames="axis")

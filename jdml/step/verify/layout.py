@@ -29,7 +29,7 @@ from jdml.compiler.gradient_passes.auto_sharding.infer import infer_specs
 from jdml.compiler.planning.costs import TaskCosts
 from jdml.compiler.planning.mesh import build_mesh, format_mesh, mesh_to_layout
 from jdml.compiler.task import LossTask
-from jdml.sharding.batches.samples import resolve_sample_dims, sample_spec
+from jdml.sharding.batches.samples import resolve_sample_dims, sample_spec, tree_nbytes
 from jdml.sharding.constrain import remove_spec_axes
 from jdml.sharding.mesh import WORKERS, get_batch_axes
 from jdml.sharding.multihost.arrays import is_key, put_local_shards
@@ -105,7 +105,7 @@ def iter_layouts(step: StepUnderTest, run: StepRun, free: float) -> Iterator[Ref
         largest = run.tasks[0]
         # A task is a loss with the shapes of its arguments. Its memory estimate covers the state
         # and the gradients, but not the results of the step and of the reference.
-        num_copies = 2 * _count_bytes(run.outcome) / max(_count_bytes(largest.params), 1)
+        num_copies = 2 * tree_nbytes(run.outcome) / max(tree_nbytes(largest.params), 1)
         other = _choose_mesh(largest, mesh, free, num_copies)
         if other is not None and mesh_to_layout(other) != mesh_to_layout(mesh):
             specs = [_infer_weight_specs(task, other) for task in run.tasks]
@@ -149,10 +149,6 @@ def _index_by_shape(tasks: Sequence[LossTask], specs: Sequence[PyTree]) -> _Spec
     for weight, spec in zip(weights, jax.tree.leaves(specs), strict=True):
         by_shape.setdefault(weight.shape, spec)
     return by_shape
-
-
-def _count_bytes(arrays: PyTree) -> int:
-    return sum(array.size * array.dtype.itemsize for array in jax.tree.leaves(arrays))
 
 
 def is_estimated_to_fit(task: LossTask, mesh: Mesh, free: float, num_copies: float) -> bool:

@@ -19,7 +19,7 @@ from jdml.compiler.analysis.precision_sensitivity import find_precision_sensitiv
 from jdml.compiler.float8_dot import is_float8_dot
 from jdml.sharding.paths import leaves_with_paths, path_str
 from jdml.step.verify.outcome import ABSOLUTE_TOLERANCE, LOSS, ArrayDistance
-from jdml.tracing.primitives import OpKind, get_op_kind
+from jdml.tracing.primitives import is_contraction
 from jdml.tracing.walk import walk_equations
 
 SUM_EPSILON = 2.0**-20
@@ -63,7 +63,7 @@ def rounds_only_by_default(jaxpr: Jaxpr, platform: str) -> bool:
 
 
 def _is_rounded_matmul(equation: JaxprEqn) -> bool:
-    is_matmul = get_op_kind(equation) in (OpKind.MATMUL, OpKind.CONVOLUTION)
+    is_matmul = is_contraction(equation)
     return is_matmul and equation.params["precision"] != (jax.lax.Precision.HIGHEST,) * 2
 
 

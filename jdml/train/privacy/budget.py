@@ -7,6 +7,7 @@ a crash counts twice.
 
 import collections
 import dataclasses
+import functools
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -55,7 +56,6 @@ class PrivacyBudget:
         self.config = config
         self._num_steps = num_steps
         self._earlier = PrivacyLedger({})  # the entries of all other starts
-        self._known_allowance: _Allowance | None = None
         self._start_id = ""  # chosen with the first folder
         self._num_taken = 0
         self._num_reserved = 0
@@ -82,22 +82,20 @@ class PrivacyBudget:
             return allowance.curve(count)
         return self.config.epsilon_after(count, allowance.unlike)
 
-    @property
+    @functools.cached_property
     def _allowance(self) -> _Allowance:
-        if self._known_allowance is None:
-            config = self.config
-            counts = collections.Counter[PrivateSteps]()
-            for entry in self._earlier.entries.values():
-                counts[entry.config.steps(0)] += entry.steps
-            num_alike = counts.pop(config.steps(0), 0)
-            unlike = tuple(dataclasses.replace(x, num_steps=n) for x, n in counts.items() if n)
-            max_steps = config.most_steps(max(1, self._num_steps), unlike)
-            planned = config.steps(min(self._num_steps, max_steps))
-            curve = epsilon_curve(planned, config.delta, unlike)
-            self._known_allowance = _Allowance(
-                unlike, num_alike, max_steps, lambda count: min(curve(count), config.epsilon)
-            )
-        return self._known_allowance
+        config = self.config
+        counts = collections.Counter[PrivateSteps]()
+        for entry in self._earlier.entries.values():
+            counts[entry.config.steps(0)] += entry.steps
+        num_alike = counts.pop(config.steps(0), 0)
+        unlike = tuple(dataclasses.replace(x, num_steps=n) for x, n in counts.items() if n)
+        max_steps = config.most_steps(max(1, self._num_steps), unlike)
+        planned = config.steps(min(self._num_steps, max_steps))
+        curve = epsilon_curve(planned, config.delta, unlike)
+        return _Allowance(
+            unlike, num_alike, max_steps, lambda count: min(curve(count), config.epsilon)
+        )
 
     def guarantee(self) -> dict[str, float]:
         """Returns the privacy parameters to publish with checkpoints, exports and island jobs."""
@@ -118,7 +116,7 @@ class PrivacyBudget:
         merged = self._earlier.merge(PrivacyLedger(others))
         if merged != self._earlier:
             self._earlier = merged
-            self._known_allowance = None
+            vars(self).pop("_allowance", None)
 
     def record_in(self, folders: RunFolders, ledger: PrivacyLedger, is_home: bool) -> None:
         """Writes later steps to a run's ledger, which now holds ``ledger``.

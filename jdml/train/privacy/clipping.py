@@ -31,6 +31,7 @@ from jdml.sharding.batches.counts import (
     with_count,
 )
 from jdml.step.build.gradients.interface import Gradients
+from jdml.tracing.call import make_zeros
 from jdml.tracing.dim_links import get_aligned_dims
 from jdml.tracing.primitives import OpKind, get_named_axes, get_op_kind
 from jdml.tracing.walk import Atom, get_aval, get_shape, get_size, walk_equations
@@ -114,9 +115,7 @@ def make_clipped_sum(
         if len(sample.present) == 1:
             sums = micro_batch_sum(jnp.int32(0))
         else:
-            zeros = jax.tree.map(
-                lambda x: jnp.zeros(x.shape, x.dtype), jax.eval_shape(micro_batch_sum, jnp.int32(0))
-            )
+            zeros = make_zeros(jax.eval_shape(micro_batch_sum, jnp.int32(0)))
             num_micro_batches = len(sample.present) if num_used is None else num_used
             sums = jax.lax.fori_loop(0, num_micro_batches, add, zeros)
         loss, metrics = divide_by_count((sums.loss, sums.metrics), sums.used)

@@ -26,18 +26,18 @@ from jdml._typing import PyTree
 from jdml.runtime import vote
 from jdml.runtime.exit_on_failure import JobError
 from jdml.runtime.messages import all_gather
+from jdml.sharding.batches.samples import tree_nbytes
 from jdml.sharding.multihost.arrays import is_global
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.user_mesh.caller import call_in_callers_mesh
 from jdml.train.monitor.time_breakdown import TimeBreakdown
 from jdml.train.running.batch_arrays import copy_buffers
-from jdml.train.running.history import tree_nbytes
 from jdml.train.running.live_state import LiveState
 from jdml.train.running.loaders import ResumableLoader
 from jdml.train.running.local_step_tracker import LocalStepTracker
 from jdml.train.running.numbered_batches import NumberedBatches
 from jdml.train.running.positions import DataProgress, gather_iterator_states, with_progress
-from jdml.train.running.short_batches import BatchRepeater, RepeatCounter
+from jdml.train.running.short_batches import BatchRepeater
 from jdml.train.running.sources import is_safe_to_prefetch
 from jdml.train.running.wide_integers import hide_wide_integers
 
@@ -82,7 +82,6 @@ class BatchFeed:
       log: Prints a message.
       has_checkpoints: Whether the run saves checkpoints. If not, positions are not tracked.
       times: Accumulates the time that the devices spend waiting for data.
-      count_repeats: The sizes that the step takes, if a planner adapts it to each batch.
 
     Attributes:
       may_read_ahead: Whether it is safe in all processes to read a batch before the preceding steps
@@ -98,14 +97,13 @@ class BatchFeed:
         log: Callable[[str], object],
         has_checkpoints: bool,
         times: TimeBreakdown,
-        count_repeats: RepeatCounter | None,
     ) -> None:
         step = self._step = live.step
         self._data, self._live, self._log, self._has_checkpoints = data, live, log, has_checkpoints
         self._times, self._progress = times, progress
         self._placer = step.placer
         self._placer.restart(log)
-        self._repeat_if_needed = BatchRepeater(step, count_repeats, log)
+        self._repeat_if_needed = BatchRepeater(step, log)
         self._loader = data if isinstance(data, ResumableLoader) else None
         self.may_read_ahead = self._loader is not None and is_safe_to_prefetch(self._loader.source)
         # For each process whose last batch may be short: the batches of its epoch, and those left.

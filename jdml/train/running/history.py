@@ -16,6 +16,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jdml._typing import Metrics, PyTree
+from jdml.sharding.batches.samples import tree_nbytes
 from jdml.sharding.multihost.arrays import is_key
 from jdml.sharding.trees.host_copy import HostCopy
 from jdml.train.step.diagnostics import GRAD_NORM, WORKER_GRAD_NORM
@@ -145,8 +146,3 @@ class StepHistory:
 def _copy_on_device(x: jax.Array) -> jax.Array:
     with jax.set_mesh(None):  # the caller's mesh may have other axis types
         return jax.device_put(jnp.copy(x), x.sharding)
-
-
-def tree_nbytes(tree: PyTree) -> int:
-    """Returns the total unsharded size of a pytree's arrays, which is equal in all processes."""
-    return sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(tree) if hasattr(x, "dtype"))

@@ -43,7 +43,7 @@ class LocalStepTracker:
         self._example_batches: list[PyTree] = []  # one per compiled program, in host memory
         # Counter values that lead to a local call, for the dummy calls of `realign`.
         self._local_step_counters: list[np.ndarray] | None = None
-        step, traffic = live.step, programs.traffic
+        step, traffic = live.step, programs.selected.traffic
         cross_process_axes = set(entry_to_axes(step.workers)) & set(
             axes_across_processes(step.mesh)
         )
@@ -93,10 +93,10 @@ class LocalStepTracker:
 
     def count_call(self, batch: PyTree) -> None:
         """Records that the selected program was called with this batch."""
-        if self._programs.index == len(self._num_calls):
+        if self._programs.selected.position == len(self._num_calls):
             self._num_calls.append(0)
             self._example_batches.append(offload_to_host(batch))
-        self._num_calls[self._programs.index] += 1
+        self._num_calls[self._programs.selected.position] += 1
 
     def realign(self) -> None:
         """Equalizes the processes' call counts after an error, so that collectives work again.

@@ -61,7 +61,6 @@ from jdml.train.running.settings import (
     SaveSettings,
     StepHook,
 )
-from jdml.train.running.short_batches import RepeatCounter
 from jdml.train.running.skips import SkipCounter
 from jdml.train.saving.checkpointer import Checkpointer
 from jdml.train.saving.reading import agreed_steps
@@ -95,7 +94,6 @@ class TrainingLoop:
     evaluation: EvalSettings
     monitoring: MonitorSettings
     between: StepHook | None
-    count_repeats: RepeatCounter | None = None
 
     def __post_init__(self) -> None:
         live, log = self.live, self.monitoring.log
@@ -161,13 +159,7 @@ class TrainingLoop:
             self.metrics_log.back_to(live.number)
         has_checkpoints = self.checkpointer is not None
         self._feed = BatchFeed(
-            self.data,
-            self.progress,
-            live,
-            self.monitoring.log,
-            has_checkpoints,
-            self._times,
-            self.count_repeats,
+            self.data, self.progress, live, self.monitoring.log, has_checkpoints, self._times
         )
         self._programs = CompiledSteps(live, self.mesh, self.workers, self.monitoring)
         with self._feed.track_position():
@@ -215,7 +207,7 @@ class TrainingLoop:
         tuner = GroupSizeTuner(self.step.steps_per_call)
         group = self._next_group(tuner)
         self._compile(group[0].arrays)  # a signal may still interrupt this
-        self._rounds.start(self._programs.traffic)
+        self._rounds.start(self._programs.selected.traffic)
         self._prepare_local_steps()
         self._save_clock = save_clock.SaveClock()
         saved_error = None
@@ -422,7 +414,9 @@ class TrainingLoop:
             row = {"epoch": round(epoch, 6), **row}
         number, programs = self.live.number, self._programs
         self._step_logger.add(
-            CallRecord(number, metrics, row, sent, programs.traffic, programs.num_samples)
+            CallRecord(
+                number, metrics, row, sent, programs.selected.traffic, programs.selected.num_samples
+            )
         )
         self._rounds.add(number, metrics)
 
@@ -487,7 +481,7 @@ class TrainingLoop:
         self._saved_step = self.live.number
         self._call_hook(None, self._stop_signal)
         self._step_logger.rewind_to(self.live.number)
-        self._rounds.start(self._programs.traffic)
+        self._rounds.start(self._programs.selected.traffic)
         if self._local_steps is not None:
             self._local_steps.update_forecast()
         if self._replay is not None:

@@ -54,8 +54,14 @@ MAX_REPORTED_GATHERS = 3
 _compilation_counter = itertools.count()  # gives barriers the same names in every process
 
 
-class _Entry(NamedTuple):
-    """The compiled step for one shape of batch; see :class:`CompiledSteps`."""
+class ShapeProgram(NamedTuple):
+    """The compiled step for one shape of batch.
+
+    Attributes:
+      traffic: Its collectives and byte counts.
+      num_samples: Its number of examples per step; 0 if that is ambiguous or training is private.
+      position: Its index in compilation order.
+    """
 
     planner: StepPlanner[UpdateFunction]
     program: StepProgram[UpdateFunction]
@@ -69,16 +75,9 @@ class CompiledSteps:
     """A cache of compiled steps by batch shape. All processes must make the same calls.
 
     For each batch, call ``select``, then ``compile`` if that returned False, and then ``call``.
-
-    Attributes:
-      traffic: The collectives and byte counts of the selected program.
-      num_samples: Its number of examples per step; 0 if that is ambiguous or training is private.
-      index: Its index in compilation order.
     """
 
-    traffic: StepTraffic
-    num_samples: int
-    index: int
+    selected: ShapeProgram
 
     def __init__(
         self,
@@ -90,13 +89,12 @@ class CompiledSteps:
         self._step, self._mesh, self._workers = live.step, mesh, workers
         self._seconds_waited, live.seconds_waited = live.seconds_waited, 0.0
         self._monitoring = monitoring
-        self._by_shapes: dict[Any, _Entry] = {}
+        self._by_shapes: dict[Any, ShapeProgram] = {}
 
     def select(self, batch: PyTree) -> bool:
         """Selects the program for this batch; returns False if it has yet to be compiled."""
         if (cached := self._by_shapes.get(_get_batch_signature(batch))) is not None:
-            self._selected = cached
-            *_, self.traffic, self.num_samples, self.index = cached
+            self.selected = cached
         return cached is not None
 
     def compile(self, state: TrainState, batch: PyTree) -> None:
@@ -107,7 +105,7 @@ class CompiledSteps:
         """
         compiled, traffic = self._compile(state, batch)
         planner = self._step.get_planner(batch)
-        self._by_shapes[_get_batch_signature(batch)] = _Entry(
+        self._by_shapes[_get_batch_signature(batch)] = ShapeProgram(
             planner,
             planner.program,
             FlatStateCall(compiled),
@@ -124,7 +122,7 @@ class CompiledSteps:
             order.count_step("a step")
 
         def run(program: StepProgram[UpdateFunction]) -> Any:
-            selected = self._selected
+            selected = self.selected
             if program is not selected.program:  # The planner has replaced a program that failed.
                 tree = state.tree() if isinstance(state, FlatState) else state
                 call = FlatStateCall(self._step.lower_program(program, tree, batch).compile())
@@ -133,12 +131,12 @@ class CompiledSteps:
             results = call_on_auto_axes(
                 functools.partial(selected.call, state, *arguments), self._step.mesh
             )
-            if selected is not self._selected:
-                self._selected = self._by_shapes[_get_batch_signature(batch)] = selected
+            if selected is not self.selected:
+                self.selected = self._by_shapes[_get_batch_signature(batch)] = selected
             return results
 
         arrays = state.leaves if isinstance(state, FlatState) else state
-        return self._step.run_monitored(self._selected.planner, run, arrays)
+        return self._step.run_monitored(self.selected.planner, run, arrays)
 
     def _count_samples(self, batch: PyTree) -> int:
         if self._step.privacy is not None:

@@ -19,11 +19,12 @@ import jax
 from jdml._typing import PyTree
 from jdml.runtime.exit_on_failure import JobError
 from jdml.runtime.messages import all_gather
+from jdml.sharding.batches.samples import tree_nbytes
 from jdml.sharding.platforms import platform
 from jdml.sharding.trees.host_copy import offload_to_host
 from jdml.train.monitor.progress import log_if_slow
 from jdml.train.running import recovery
-from jdml.train.running.history import StateCopy, tree_nbytes
+from jdml.train.running.history import StateCopy
 from jdml.train.running.live_state import LiveState
 from jdml.train.running.local_step_tracker import LocalStepTracker
 from jdml.train.saving.checkpointer import Checkpointer

@@ -6,7 +6,7 @@ Evaluating or saving mid-round forces an extra synchronization.
 from collections.abc import Callable
 
 from jdml.runtime.wording import format_bytes
-from jdml.train.running.history import tree_nbytes
+from jdml.sharding.batches.samples import tree_nbytes
 from jdml.train.running.schedule import DueActions, RunSchedule
 from jdml.train.running.settings import EvalSettings, SaveSettings
 

@@ -48,7 +48,6 @@ from jdml.train.running.settings import (
     find_num_kept,
     group_options,
 )
-from jdml.train.running.short_batches import RepeatCounter
 from jdml.train.saving.checkpointer import Checkpointer
 from jdml.train.state import TrainState
 from jdml.train.step.make import Step, TrainStep
@@ -175,12 +174,11 @@ def run_with_settings(
     donate: bool = False,
     begin: StartFn | None = None,
     is_island: bool = False,
-    count_repeats: RepeatCounter | None = None,
 ) -> RunResult:
     """Implements :func:`run`, with the options grouped into settings objects.
 
     A caller that manages the training state itself supplies it through ``begin``. ``params`` may
-    then be abstract. One that adapts the step to each batch passes ``count_repeats``.
+    then be abstract.
     """
     _, step = step_fns
     root = storage.as_path(folder)
@@ -305,7 +303,6 @@ def run_with_settings(
             evaluation=evaluation_in_loop,
             monitoring=dataclasses.replace(monitoring, tokens_per_step=tokens),
             between=between,
-            count_repeats=count_repeats,
         ).run()
         if finished and live.number == first_step < num_steps:  # An earlier call had stopped early.
             guard.check(num_steps)

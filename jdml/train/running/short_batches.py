@@ -32,12 +32,9 @@ from jdml.step.build.gradients.objective import make_plain_loss
 from jdml.train.running.batch_sizes import get_sizes
 from jdml.train.step.train_step import TrainStep
 
-RepeatCounter = Callable[[int], int]
-"""A function from the size of a global batch to the number of copies that the step needs."""
-
 
 def count_repeats(step: TrainStep, size: int) -> int:
-    """The :data:`RepeatCounter` of a step from ``make_step``."""
+    """Returns how many copies of a global batch of this size a step from ``make_step`` needs."""
     config = step.config.loss_config
     num_micro_batches = config.accumulate
     if isinstance(config.loss_fn, StagedLoss):
@@ -53,11 +50,9 @@ def count_repeats(step: TrainStep, size: int) -> int:
 class BatchRepeater:
     """A callable that repeats a global batch if the step needs that; all processes must call it."""
 
-    def __init__(
-        self, step: TrainStep, count: RepeatCounter | None, log: Callable[[str], object]
-    ) -> None:
+    def __init__(self, step: TrainStep, log: Callable[[str], object]) -> None:
         self._step, self._log = step, log
-        self._count = count or functools.partial(count_repeats, step)
+        self._count = step.count_repeats or functools.partial(count_repeats, step)
         self._repeats_by_shapes: dict[tuple[Any, ...], int] = {}
 
     def __call__(self, batch: PyTree) -> PyTree:

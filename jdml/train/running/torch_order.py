@@ -6,6 +6,7 @@ global generator is included for any source, because that may wrap such a loader
 """
 
 import base64
+import io
 import sys
 import zlib
 from typing import Any
@@ -92,14 +93,8 @@ class TorchOrder:
 
 
 def _decode(record: dict[str, Any]) -> list[list[bytes]]:
-    joined = zlib.decompress(base64.b64decode(record["states"]))
-    moments: list[list[bytes]] = []
-    for sizes in record["sizes"]:
-        moments.append([])
-        for size in sizes:
-            moments[-1].append(joined[:size])
-            joined = joined[size:]
-    return moments
+    joined = io.BytesIO(zlib.decompress(base64.b64decode(record["states"])))
+    return [[joined.read(size) for size in sizes] for sizes in record["sizes"]]
 
 
 def _get_states(generators: list[Any]) -> list[bytes]:

@@ -5,7 +5,6 @@ those are gone already, and the next ones are new.
 """
 
 import dataclasses
-import functools
 import sys
 import weakref
 from typing import Any
@@ -27,7 +26,6 @@ class IteratorUse:
     first: BatchFingerprint | None = None
     count: int = 0
     unused: PyTree = None
-    weak_reference: Any = None
     iterator: Any = None  # if it allows no weak reference; its id must not be reused
 
 
@@ -51,12 +49,12 @@ def get_use(iterator: Any) -> IteratorUse:
     """Returns the iterator's record, which the caller keeps up to date."""
     for key, use in list(_uses.items()):
         # The record and the argument of getrefcount are the last two references.
-        if use.weak_reference is None and sys.getrefcount(use.iterator) <= 2:
+        if use.iterator is not None and sys.getrefcount(use.iterator) <= 2:
             del _uses[key]
     if id(iterator) not in _uses:
         use = _uses[id(iterator)] = IteratorUse()
         try:
-            use.weak_reference = weakref.ref(iterator, functools.partial(_uses.pop, id(iterator)))
+            weakref.finalize(iterator, _uses.pop, id(iterator))
         except TypeError:  # as for map() and itertools
             use.iterator = iterator
     return _uses[id(iterator)]

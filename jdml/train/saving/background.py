@@ -9,7 +9,6 @@ from jdml._checks import quoted
 from jdml._internals.processes import call_before_threads_end
 from jdml.train.saving import folder as folders
 from jdml.train.saving.record import Json
-from jdml.train.saving.retention import RetentionPolicy
 
 _log = logging.getLogger(__name__)
 
@@ -28,7 +27,6 @@ class BackgroundSaves:
 
         self._make_writer = CheckpointWriter
         self._folder = folder
-        self._retention = RetentionPolicy(folder)
         # `start` opens the writer on demand. `close` and a failed save discard it.
         self._writer: CheckpointWriter | None = None
         # The step of the running save, until `wait` has seen its outcome.
@@ -46,10 +44,8 @@ class BackgroundSaves:
         self._saving, self.has_failed = record["step"], False
         try:
             if self._writer is None:
-                self._retention = RetentionPolicy(self._folder)
-                self._writer = self._make_writer(self._retention)
-            self._retention.follow(record)
-            self._writer.start_saving(record["step"], arrays, record, previous)
+                self._writer = self._make_writer(self._folder)
+            self._writer.start_saving(arrays, record, previous)
         except Exception as error:
             raise self._handle_failure(error) from None
         self.last_record = record

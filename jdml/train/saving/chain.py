@@ -57,16 +57,6 @@ def is_schedule(node: Any) -> bool:
     return isinstance(node, optax.ScaleByScheduleState) or is_other
 
 
-def find_schedule_counts(opt_state: PyTree, params: PyTree) -> list[str]:
-    """Returns the paths of the schedule counters that track the run's step number."""
-    return [
-        path
-        for entry in iter_entries(ROOT, opt_state, find_container_types(params))
-        if entry.counts_steps
-        for path in entry.leaves
-    ]
-
-
 def in_opt_state(path: str) -> bool:
     """Returns whether a path in the training state belongs to the optimizer state."""
     return path.split("/")[0] == ROOT

@@ -1,7 +1,7 @@
 """Restores a state for a script that may have changed since the checkpoint was saved.
 
 The optimizer, the distributed training methods (such as DiLoCo), the hyperparameters and the number
-of workers may all differ. ``reading.read_step`` builds a ``ScriptChanges`` from the checkpoint's
+of workers may all differ. ``restore`` builds a ``ScriptChanges`` from the checkpoint's
 metadata, reads the arrays that its ``conversion`` asks for, and calls ``apply`` to initialize the
 remaining leaves and report the differences.
 """
@@ -108,7 +108,7 @@ class ScriptChanges:
             message = change_messages.describe_optimizer(match, root, starts)
             unused = change_messages.find_unused_leaves(match, root)
             # A strict match has checked that it is the same optimizer, so scalars do not matter.
-            if any(self._inputs or match.is_saved_array(path) for path in unused):
+            if any(self._inputs or match.matcher.is_saved_array(path) for path in unused):
                 warn_once_per_job(f"restore: {message}.", CheckpointWarning)
             elif message:
                 messages.append(message)

@@ -59,6 +59,8 @@ from jdml.train.saving import file_lock as claims
 from jdml.train.saving import folder as folders
 from jdml.train.saving.ancestry import Ancestry
 from jdml.train.saving.background import BackgroundSaves
+from jdml.train.saving.changes import ScriptChanges
+from jdml.train.saving.conversion import CheckpointMismatch
 from jdml.train.saving.inputs import (
     CheckpointedStep,
     ScriptInputs,
@@ -583,22 +585,26 @@ class Checkpointer:
             self.track(train_step)
             inputs, workers = self._inputs, describe_step(train_step)
         say = say or _warn_of_change
-        read_args = (
-            abstract_state,
-            residual,
-            only,
-            frozenset(per_worker),
-            workers,
-            inputs,
-            say,
-            inputs.create_leaves if inputs else target.initial_leaves,
-        )
+        create_leaves = inputs.create_leaves if inputs else target.initial_leaves
+        stacked = frozenset(per_worker)
 
         def read(number: int) -> tuple[PyTree, record.Json]:
-            metadata = reading.read_agreed_record(self.folder, number)
-            self._check_config(number, metadata)
-            state = reading.read_step(self.folder, number, metadata, *read_args)
-            return state, metadata | {"step": number}
+            saved = wanted = reading.read_agreed_record(self.folder, number)
+            self._check_config(number, saved)
+            if only is not None:
+                wanted = saved | {"leaves": reading.filter_leaves(saved["leaves"], only)}
+            tree = (
+                leaves.to_abstract(wanted["leaves"]) if abstract_state is None else abstract_state
+            )
+            name = f"checkpoint of step {number} in {self.folder}"
+            try:
+                changes = ScriptChanges(name, wanted, tree, workers, inputs, residual, stacked)
+            except CheckpointMismatch as reason:
+                raise ValueError(f"the {name} {reason}") from None
+            plan = changes.conversion
+            arrays = reading.read_saved_arrays(self.folder, number, wanted, plan.leaves_to_read())
+            converted = changes.apply(plan.convert(arrays), create_leaves, say)
+            return replace_leaves(tree, converted), saved
 
         state, metadata = reading.retry_if_removed(
             lambda: damage.read_first_intact(self.folder, read, chosen, self.damaged)
@@ -700,7 +706,7 @@ class Checkpointer:
         if step != max(set(reading.agreed_steps(self.folder)) - self.damaged, default=None):
             return None
         saved: record.Json = run_on_rank0(lambda: reading.read_record(self.folder, step))
-        return saved | {"step": step} if saved["digests"] == own["digests"] else None
+        return saved if saved["digests"] == own["digests"] else None
 
     def _save_again(self, saved: record.Json, given: contents.Contents) -> None:
         """Stores any new data and metrics of the newest step, whose record is ``saved``."""

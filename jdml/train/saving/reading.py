@@ -1,7 +1,6 @@
 """Reads one checkpoint for ``Checkpointer.restore``.
 
-It matches the requested leaves against the checkpoint's record, reads the arrays, verifies their
-checksums (digests), and converts them to the requested state.
+It reads the record and the arrays, and verifies their checksums (digests).
 
 Only missing files and wrong bytes make a checkpoint *damaged*. If the storage refuses a read or
 does not answer, all processes raise ``OSError``, and no older checkpoint is tried.
@@ -11,14 +10,13 @@ import contextlib
 import fnmatch
 import functools
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
 import jax
 
 from jdml._checks import abridged, quoted
-from jdml._typing import PyTree
 from jdml.migrations.checkpoints import migrate_record
 from jdml.runtime import bounded_json, fingerprint
 from jdml.runtime.garbage import collecting_rarely
@@ -26,15 +24,10 @@ from jdml.runtime.messages import all_gather
 from jdml.runtime.numbering import this_host
 from jdml.runtime.out_of_memory import failed_allocation
 from jdml.runtime.storage import MISSING, StorageError
-from jdml.sharding.paths import replace_leaves
-from jdml.train.saving import conversion, leaves, record, residuals
 from jdml.train.saving import folder as folders
-from jdml.train.saving.changes import ScriptChanges
+from jdml.train.saving import record
 from jdml.train.saving.digest import digest_checkpoint
 from jdml.train.saving.host_shards import copy_to_host
-from jdml.train.saving.inputs import ScriptInputs
-from jdml.train.saving.target import CreateLeaves
-from jdml.train.saving.worker_states import WorkerState
 from jdml.train.step.last_round import find_arrays_to_read
 
 _READ_ATTEMPTS = 5
@@ -109,7 +102,7 @@ def read_record(folder: Path, step: int) -> record.Json:
         if not folders.is_finished(folder, step):
             raise _make_removed_error(folder, step) from None
         content = bounded_json.read_bytes(path)  # the step may have been saved again
-    return migrate_record(record.unseal(content))
+    return migrate_record(record.unseal(content)) | {"step": step}  # A folder may be renamed.
 
 
 def read_agreed_record(folder: Path, step: int) -> record.Json:
@@ -144,7 +137,7 @@ def newest_record(folder: Path) -> record.Json:
         for limit in (1, None):  # older steps are listed only if the newest is damaged
             for step in reversed(folders.complete_steps(folder, limit)):
                 try:
-                    return read_record(folder, step) | {"step": step}
+                    return read_record(folder, step)
                 except CheckpointRemoved:
                     raise
                 except DAMAGE:
@@ -152,41 +145,6 @@ def newest_record(folder: Path) -> record.Json:
         return {}
 
     return retry_if_removed(read)
-
-
-def read_step(
-    folder: Path,
-    step: int,
-    metadata: record.Json,
-    abstract_state: PyTree,
-    policy: residuals.ResidualPolicy,
-    only: str | Sequence[str] | None,
-    per_worker: frozenset[str],
-    workers: WorkerState | None,
-    inputs: ScriptInputs | None,
-    log: Callable[[str], None],
-    create_leaves: CreateLeaves,
-) -> PyTree:
-    """Returns the state saved at ``step``; see ``Checkpointer.restore`` and ``ScriptChanges``.
-
-    If ``abstract_state`` is None, the result is a flat dict from paths to arrays.
-
-    Raises:
-      DamagedCheckpoint: in every process, if one of them cannot read the arrays as they were saved.
-      CheckpointRemoved: likewise, if the run has removed the step.
-      ValueError: the step does not have these leaves.
-    """
-    name = f"checkpoint of step {step} in {folder}"
-    if only is not None:
-        metadata = metadata | {"leaves": filter_leaves(metadata["leaves"], only)}
-    tree = leaves.to_abstract(metadata["leaves"]) if abstract_state is None else abstract_state
-    try:
-        changes = ScriptChanges(name, metadata, tree, workers, inputs, policy, per_worker)
-    except conversion.CheckpointMismatch as reason:
-        raise ValueError(f"the {name} {reason}") from None
-    plan = changes.conversion
-    arrays = plan.convert(read_saved_arrays(folder, step, metadata, plan.leaves_to_read()))
-    return replace_leaves(tree, changes.apply(arrays, create_leaves, log))
 
 
 def read_saved_arrays(

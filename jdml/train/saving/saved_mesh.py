@@ -30,7 +30,7 @@ def read_saved_mesh(folder: Path, step: int | None = None) -> SavedMesh:
             if step is None:
                 record = reading.newest_record(folder)
             else:
-                record = reading.read_record(folder, step) | {"step": step}
+                record = reading.read_record(folder, step)
             if record:
                 return SavedMesh(_read_sizes(folder, record), _count_workers(record))
         return SavedMesh({}, None)

@@ -93,12 +93,12 @@ class StateMatch:
         saved_methods = [pair.saved for pair in self.pairs if pair.saved] + self.replaced
         self.saved_methods = [method.path for method in saved_methods if method.path]
         guessed = {*self._residuals, *per_worker} if is_strict else None
-        self._matcher = LeafMatcher(metadata, saved_methods, self.wanted, workers, guessed)
+        self.matcher = LeafMatcher(metadata, saved_methods, self.wanted, workers, guessed)
 
         # Step 1 of the module docstring. In a strict match, a new method is an entry like others.
         self._found: SourceMap = {}
         pairs = [pair for pair in self.pairs if pair.saved or not is_strict]
-        self._add(methods.match_fields(pairs, self._saved, self._unmatched, entries, self._matcher))
+        self._add(methods.match_fields(pairs, self._saved, self._unmatched, entries, self.matcher))
         # Step 2: entries, by structure.
         self.changed_optimizers = self._find_changed_optimizers()
         matches = list(map(self._match_by_entry, self.changed_optimizers))
@@ -121,7 +121,7 @@ class StateMatch:
         # Step 5: the merged model.
         self.results = self._use_merged_model(params)
         for path, saved_path in copied.items():
-            if source := self._matcher.find_source(path, saved_path):
+            if source := self.matcher.find_source(path, saved_path):
                 self.sources[path] = source
 
         extra_sources = self.moments.extra_sources if self.moments else {}
@@ -137,10 +137,6 @@ class StateMatch:
             params,
             filled,
         )
-
-    def is_saved_array(self, path: str) -> bool:
-        """Checks whether a saved leaf holds more than a scalar for each worker."""
-        return self._matcher.is_saved_array(path)
 
     def _add(self, found: SourceMap) -> None:
         self._found |= found
@@ -164,7 +160,7 @@ class StateMatch:
         entries = [x for x in self.optimizers[root] if self._found.keys().isdisjoint(x.leaves)]
         available = [path for path in self._list_unused() if is_below(path, [root])]
         match = optimizer_match.match_optimizer(
-            entries, available, self._matcher, self.saved_methods
+            entries, available, self.matcher, self.saved_methods
         )
         self._add({x: match.sources.get(x) for x in self._unmatched if is_below(x, [root])})
         return match
@@ -172,7 +168,7 @@ class StateMatch:
     def _match_by_path(self, reset: Collection[str], is_strict: bool) -> None:
         """Matches the remaining leaves by path. Raises ``CheckpointMismatch`` on any leftovers."""
         rest = drop_paths(self._unmatched, reset)
-        self._add({path: x for path in rest if (x := self._matcher.find_source(path, path))})
+        self._add({path: x for path in rest if (x := self.matcher.find_source(path, path))})
         rest = drop_paths(rest, self._found)
         may_lose = [*self.saved_methods, *self.changed_optimizers]
         # A step without any model state just leaves the saved one out.
@@ -193,7 +189,7 @@ class StateMatch:
             [pair.current for pair in self.pairs if pair.saved is None],
             self.replaced,
             self._list_unused(),
-            self._matcher,
+            self.matcher,
         )
         if transfer:
             self._found |= transfer.sources
@@ -233,13 +229,15 @@ class StateMatch:
         kept_methods = [x.saved.path for x in self.pairs if x.saved and x.saved.path]
         for path in unused:
             # A scalar inside a method that stays may be the count of an inner schedule.
-            if self.is_saved_array(path) or not is_below(path, kept_methods):
+            if self.matcher.is_saved_array(path) or not is_below(path, kept_methods):
                 is_same &= not is_below(path, self.saved_methods)
                 is_same &= path not in self._any_residuals
         for root, match in zip(self.changed_optimizers, matches, strict=True):
-            loses_arrays = any(self.is_saved_array(x) for x in unused if is_below(x, [root]))
+            loses_arrays = any(
+                self.matcher.is_saved_array(x) for x in unused if is_below(x, [root])
+            )
             entries = self.optimizers[root]
-            is_same &= match.is_same_optimizer(entries, self.initial, loses_arrays, self._matcher)
+            is_same &= match.is_same_optimizer(entries, self.initial, loses_arrays, self.matcher)
         if not is_same:
             raise self._make_mismatch(set(self.unused), self.initial)
 
@@ -268,7 +266,7 @@ class StateMatch:
             # A model without workers is the trained one, even if it is read without its optimizer.
             own = self.sources[path]
             is_merged = result in self.unused or (own.saved.workers and not own.target.workers)
-            if is_merged and (source := self._matcher.find_source(path, result)):
+            if is_merged and (source := self.matcher.find_source(path, result)):
                 self.sources[path] = source
                 results.add(path)
         return results

@@ -18,6 +18,7 @@ import logging
 import re
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
+from pathlib import Path
 from typing import Any
 
 import jax
@@ -48,10 +49,11 @@ _HashArrays = Callable[[Mapping[str, HostArray]], list[str]]
 
 
 class CheckpointWriter:
-    """Writes one step at a time to the policy's folder. All processes make the same calls."""
+    """Writes one step at a time to a folder. All processes make the same calls."""
 
-    def __init__(self, retention: RetentionPolicy) -> None:
-        self._folder, self._retention = retention.folder, retention
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._retention = RetentionPolicy(folder)
         # Writers that save at the same time need barriers and messages of their own.
         self._name = name = f"writer{next(_writer_counter)}"
         # A save may take as long as the watchdog allows a step, and at least Orbax's own limit.
@@ -70,13 +72,13 @@ class CheckpointWriter:
         for logger in _LOGGERS:
             logging.getLogger(logger).addFilter(self._log_filter)
 
-    def start_saving(
-        self, step: int, arrays: Mapping[str, jax.Array], record: Json, previous: Json
-    ) -> None:
+    def start_saving(self, arrays: Mapping[str, jax.Array], record: Json, previous: Json) -> None:
         """Copies the arrays to the host, and starts the save, which sets the record's digests.
 
         ``previous`` is the record of the run's previous checkpoint, or ``{}``.
         """
+        step = record["step"]
+        self._retention.follow(record)
         self._record, self._previous = record, previous
         # Orbax rejects empty arrays, so they are recreated from the shapes in the record.
         state = ocp.args.PyTreeSave({path: x for path, x in arrays.items() if x.size})

@@ -285,11 +285,10 @@ class UpdateFunction:
 
         # Copy the inputs, or donating the state would delete the caller's arrays.
         params, model_state = jax.tree.map(jnp.copy, (params, model_state))
-        input_flags = jax.tree.map(lambda _: False, (params, model_state))
         flags = self.layout.flags
         result_flags = flags.params, flags.opt_state, flags.model_state
         params, opt_state, model_state = self.config.region.run(
-            on_worker, (params, model_state), input_flags, result_flags
+            on_worker, (params, model_state), False, result_flags
         )
         return TrainState(jnp.zeros((), jnp.int32), params, opt_state, model_state, jnp.copy(key))
 

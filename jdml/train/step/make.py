@@ -24,6 +24,7 @@ from jdml.sharding.mesh import Sizes, as_mesh
 from jdml.sharding.multihost.batches import HostBatch
 from jdml.sharding.trees.optimizer import OptimizerMemory, ZeroStage
 from jdml.step.build.gradients.config import WorkerMapping
+from jdml.step.build.gradients.in_backward import chain_by_layer
 from jdml.train.privacy.settings import Privacy
 from jdml.train.step.config import StepConfig
 from jdml.train.step.train_step import Init as Init
@@ -158,8 +159,8 @@ def make_step(
         compression, and checkpoints, are the same as with ``optax.chain(in_backward, tx)``. With
         compression, each layer is compressed separately. If ``tx`` works element by element, it
         updates each layer at once, and the gradients of all layers are never stored. The loss must
-        run its layers in one scan that ``vmap`` can trace, as ``Transformer`` does. It does not
-        work with ``accumulate``, a pipeline, loss scaling or ``power_sgd``.
+        scan its layers, as ``Transformer`` does; ``mapping`` is then ``"vmap"`` by default. It does
+        not work with ``accumulate``, a pipeline, loss scaling or ``power_sgd``.
       local_steps: Leaves out the step's own all-reduce, so that workers communicate only in the
         rounds of ``tx``, as in ``average_params(every=500)``. States and checkpoints are the same.
         Metrics that differ between workers keep a leading worker dim; ``step.mean_metrics`` and
@@ -213,7 +214,7 @@ def make_step(
     if in_backward is not None:
         if not isinstance(in_backward, optax.GradientTransformation):
             refuse("make_step", "in_backward", in_backward, "the result of mean_gradients")
-        tx = optax.chain(in_backward, tx)
+        tx = chain_by_layer(in_backward, tx)
     config = StepConfig(
         loss_fn=loss_fn,
         loss_takes_state=model_state is not None,

@@ -42,9 +42,7 @@ def find_plain_axes(chain: WorkerChain, shapes: PyTree, axes: Sequence[str]) -> 
 
     def trace(gradients_differ: bool) -> None:
         gradients = filter_trainable(unwrap_lookahead(shapes))
-        gradient_flags = jax.tree.map(lambda _: gradients_differ, gradients)
-        params_flags = jax.tree.map(lambda _: False, shapes)
-        chain.region.trace(on_worker, (gradients, shapes), (gradient_flags, params_flags))
+        chain.region.trace(on_worker, (gradients, shapes), (gradients_differ, False))
 
     if not axes:
         return ()

@@ -29,8 +29,9 @@ from jax.sharding import Mesh
 
 from jdml._typing import PyTree
 from jdml.compiler.gradient_passes.frozen import filter_trainable, unwrap_lookahead
-from jdml.sharding.multihost.arrays import is_key, put_local_shards
+from jdml.sharding.multihost.arrays import put_local_shards
 from jdml.sharding.user_mesh.explicit import call_on_auto_axes
+from jdml.tracing.signature import is_prng_key
 from jdml.train.state import TrainState
 from jdml.train.step.function import UpdateFunction, make_step_keys
 
@@ -98,7 +99,7 @@ def make_forecast(
 
 
 def _may_be_counter(leaf: Any, is_per_worker: bool) -> bool:
-    return leaf.sharding.is_fully_replicated and not (is_per_worker or is_key(leaf))
+    return leaf.sharding.is_fully_replicated and not (is_per_worker or is_prng_key(leaf))
 
 
 def _takes_branch(
@@ -110,15 +111,13 @@ def _takes_branch(
     loss: jax.Array,
 ) -> jax.Array:
     """Applies the chain repeatedly to the same gradients; returns which calls take a branch."""
-    # Both trees have True for each leaf with a leading worker dim. region.run takes such flags for
-    # the arguments and for the results.
-    flags, per_worker = program.layout.flags, jax.tree.map(lambda _: True, gradients)
+    flags = program.layout.flags
 
     def update(state: TrainState, _: Any) -> tuple[TrainState, jax.Array]:
         params, opt_state = program.config.region.run(
             program.layout.traced.chain.update,
             (gradients, state.params, state.opt_state, loss, make_step_keys(state, 1)[1]),
-            (per_worker, flags.params, flags.opt_state, False, False),
+            (True, flags.params, flags.opt_state, False, False),
             (flags.params, flags.opt_state),
         )
         # Two methods of a chain may give their branches the same name.

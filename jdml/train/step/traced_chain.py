@@ -89,8 +89,7 @@ def trace_chain(config: StepConfig, shapes: PyTree, wire_specs: WireSpecs) -> Tr
     That takes a second for a few hundred leaves. Steps that exist at the same time and differ only
     in their loss, like the candidates of a ``Trainer``, therefore share the result.
     """
-    chain_id = id(config.tx), config.in_backward
-    key = *chain_id, config.separate_models, config.region, jnp.result_type(float)
+    key = id(config.tx), config.separate_models, config.region, jnp.result_type(float)
     traced = _TRACE_CACHE.get(key)
     if traced is None or not traced.is_valid_for(shapes, wire_specs):
         traced = _TRACE_CACHE[key] = _trace_chain(config, shapes, wire_specs)
@@ -99,7 +98,7 @@ def trace_chain(config: StepConfig, shapes: PyTree, wire_specs: WireSpecs) -> Tr
 
 def _trace_chain(config: StepConfig, shapes: PyTree, wire_specs: WireSpecs) -> TracedChain:
     tx = optax.with_extra_args_support(config.tx)
-    chain = WorkerChain(tx, config.region, wire_specs, OneMessage(), config.in_backward)
+    chain = WorkerChain(tx, config.region, wire_specs, OneMessage())
     methods, inits = _list_methods(chain, shapes)
     plain_axes: tuple[str, ...] = ()
     has_method_on_only_axis = methods and len(config.worker_axes) == 1
@@ -196,7 +195,7 @@ def _list_methods(
         methods.extend(locate_methods(calls, {"opt_state": opt_state}))
         inits.extend(call.without_arrays() for call in calls)
 
-    chain.region.trace(on_worker, (shapes,), _flag_as_equal((shapes,)))
+    chain.region.trace(on_worker, (shapes,), False)
     return tuple(methods), tuple(inits)
 
 
@@ -218,8 +217,7 @@ def _check_order(chain: WorkerChain, shapes: PyTree, config: StepConfig) -> froz
 
     # The check replaces the methods by markers that do not average, so it must be traced with
     # inputs that are equal on all workers.
-    arguments = _get_gradient_shapes(shapes), shapes
-    chain.region.trace(on_worker, arguments, _flag_as_equal(arguments))
+    chain.region.trace(on_worker, (_get_gradient_shapes(shapes), shapes), False)
     paths = (path for path, _ in leaves_with_paths({"params": shapes}))
     return frozenset(itertools.compress(paths, is_overridden))
 
@@ -244,8 +242,7 @@ def _find_frozen_after_schedule_free(
         reads_z.extend(find_dependent_results(jax.make_jaxpr(update)(opt_state), is_z))
 
     gradients = _get_gradient_shapes(shapes)
-    flags = jax.tree.map(lambda _: True, gradients), params_flags, opt_flags
-    chain.region.trace(on_worker, (gradients, shapes, opt_state), flags)
+    chain.region.trace(on_worker, (gradients, shapes, opt_state), (True, params_flags, opt_flags))
     params = (path for path, _ in leaves_with_paths({"params": shapes}))
     unaffected = (path for path, reads in zip(params, reads_z, strict=True) if not reads)
     return frozenset(param_by_z.values()).intersection(unaffected)
@@ -254,7 +251,3 @@ def _find_frozen_after_schedule_free(
 def _get_gradient_shapes(shapes: PyTree) -> PyTree:
     """Leaves out frozen parameters, and the slow copy that ``optax.lookahead`` keeps."""
     return filter_trainable(unwrap_lookahead(shapes))
-
-
-def _flag_as_equal(tree: PyTree) -> PyTree:
-    return jax.tree.map(lambda _: False, tree)

@@ -42,6 +42,7 @@ from jdml.sharding.user_mesh.explicit import has_explicit_axes, on_auto_axes, re
 from jdml.step.build.program import StepProgram
 from jdml.step.call.donation import check_not_deleted
 from jdml.step.call.planner import StepPlanner
+from jdml.tracing.call import make_zeros
 from jdml.train.privacy.budget import PrivacyBudget
 from jdml.train.privacy.counters import before_step, mark_counter
 from jdml.train.privacy.draws import use_draws
@@ -132,6 +133,7 @@ class TrainStep:
       placer: Compares and joins the batches of several processes.
       frozen: The frozen parameters of the last call of ``init_state``.
       metrics_bytes: Bytes that a device has sent so far in :meth:`mean_metrics`.
+      count_repeats: A planner sets this function from a batch's size to the copies that it needs.
       monitor: Warns if ADMM diverges; each call of ``init_state`` starts a new one.
     """
 
@@ -154,6 +156,7 @@ class TrainStep:
         self.steps_per_call = config.steps_per_call
         self.frozen: tuple[jax.Array, ...] = ()
         self.metrics_bytes = 0
+        self.count_repeats: Callable[[int], int] | None = None
         self.monitor: DivergenceMonitor | None = None
         self._config = config
         self._compiler_options = compiler_options
@@ -295,13 +298,11 @@ class TrainStep:
     @property
     def per_worker(self) -> TrainState:
         """The tree of the state, with True for each leaf that has a worker dim."""
-        self._check_prepared("per_worker")
         return self.layout.flags
 
     @property
     def methods(self) -> tuple[PlacedMethod, ...]:
         """The methods in the chain that describe themselves (:func:`jdml.aggregate.described`)."""
-        self._check_prepared("methods")
         return self.layout.traced.methods
 
     @property
@@ -315,7 +316,6 @@ class TrainStep:
     @property
     def overridden_results(self) -> frozenset[str]:
         """The parameters that :attr:`results` omits because the chain projects or freezes them."""
-        self._check_prepared("overridden_results")
         return self.layout.traced.overridden
 
     @property
@@ -326,12 +326,7 @@ class TrainStep:
     @property
     def abstract_state(self) -> TrainState:
         """The shapes and shardings of the state, on Auto axes."""
-        self._check_prepared("abstract_state")
         return self.layout.abstract
-
-    def _check_prepared(self, use: str) -> None:
-        if self._planner is None:
-            raise ValueError(f"Call init_state(params), or its abstract(params), before {use}.")
 
     def _prepare(self, params: PyTree, key: jax.Array, model_state: PyTree) -> TrainState:
         """Builds the program for a state of these arrays; returns its shapes on Auto axes."""
@@ -379,13 +374,11 @@ class TrainStep:
         """
         abstract, flags = self.abstract_state, self.per_worker
 
-        def zeros(tree: PyTree) -> PyTree:
-            return jax.tree.map(lambda x: jnp.zeros(x.shape, x.dtype), tree)
-
         def make(params: PyTree) -> dict[str, jax.Array]:
+            params = make_zeros(abstract.params) if params is None else params
             params, model_state = jax.tree.map(
                 lambda x, flag: mean_over_dim_0(x) if flag else x,
-                (zeros(abstract.params) if params is None else params, zeros(abstract.model_state)),
+                (params, make_zeros(abstract.model_state)),
                 (flags.params, flags.model_state),
             )
             state = self.function.initial_state(params, jax.random.key(0), model_state)
@@ -431,7 +424,7 @@ class TrainStep:
         self, state: State, batch: PyTree
     ) -> tuple[State, Metrics]:
         """Runs the step on a batch that :meth:`place` has returned."""
-        self._check_prepared("step")
+        self.get_planner()  # It raises before init_state.
         unstacked = get_unstacked_part(state)
         if self.privacy is not None and isinstance(unstacked.step, jax.core.Tracer):
             raise ValueError(
@@ -531,7 +524,7 @@ class TrainStep:
 
         Call the compiled program with ``(state, batch, *step.extra_args)``.
         """
-        self._check_prepared("step.lower")
+        self.get_planner()  # It raises before init_state.
         batch = self.placer.to_global_shapes(batch)
         with self._auto_axes(state, batch):
             program = self.jitted_for(batch)

@@ -108,20 +108,11 @@ def apply_gradients(
         cargo = PiggybackedMetrics(values, config.workers)
         return *run_chain(*chain_arguments, cargo=cargo), unravel(cargo.means())
 
-    def flag(tree: PyTree, has_worker_dim: bool) -> tuple[PyTree, PyTree]:
-        return tree, jax.tree.map(lambda _: has_worker_dim, tree)
-
-    arguments, argument_flags = zip(
-        flag(result.gradients, not is_mean),
-        (state.params, flags.params),
-        (state.opt_state, flags.opt_state),
-        flag(result.loss if config.privacy is None else None, False),  # The loss has no noise.
-        flag(key, False),
-        flag(shares, True),
-        flag(result.partial_metrics, True),
-        strict=True,
-    )
-    result_flags = flags.params, flags.opt_state, dict.fromkeys(result.partial_metrics, False)
+    loss = result.loss if config.privacy is None else None  # The loss has no noise.
+    terms = result.partial_metrics
+    arguments = result.gradients, state.params, state.opt_state, loss, key, shares, terms
+    argument_flags = not is_mean, flags.params, flags.opt_state, False, False, True, True
+    result_flags = flags.params, flags.opt_state, False
     distributed = _distribute_matrices(config, layout, update)
     try:
         with jax.named_scope(UPDATE_SCOPE):

@@ -17,6 +17,7 @@ from jdml._typing import PyTree
 from jdml.compiler.drivers.loss import apply_plan, has_pipeline
 from jdml.compiler.planning.network import warn_without_network
 from jdml.compiler.planning.pipeline import describe_pipeline, get_micro_batches
+from jdml.compiler.planning.sharding_plan import PlannedLoss, plan_loss
 from jdml.compiler.stages.staged_loss import StagedLoss
 from jdml.compiler.step_plan import Decision, MemoryPolicy, StepPlan
 from jdml.compiler.xla_options import CompilerOptions
@@ -28,7 +29,7 @@ from jdml.sharding.paths import leaves_with_paths, path_str
 from jdml.step.build.gradients.batch import check_batch
 from jdml.step.build.gradients.config import get_step_axes
 from jdml.step.capture.user_mesh import check_same_devices
-from jdml.step.layout.losses import PlannedLoss, adapt_to_batch, get_gradient_settings, plan_loss
+from jdml.step.layout.losses import adapt_to_batch, get_gradient_settings
 from jdml.step.layout.step_layout import StepLayout
 from jdml.step.layout.zero import warn_of_unused_zero
 from jdml.tracing.signature import fingerprint
@@ -163,7 +164,7 @@ def make_config(task: Task, plan: StepPlan) -> StepConfig:
         skip_not_finite=options.skip_not_finite,
         local_steps=task.local_steps,
         shares_keys=task.has_auto_local_steps and task.average is None,
-        is_optimized=plan.is_optimized.value,
+        is_optimized=plan.is_optimized,
     )
 
 

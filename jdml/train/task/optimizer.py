@@ -190,7 +190,7 @@ def _trace_on_worker(
     jaxprs: list[Jaxpr] = []
     mesh: Any = AbstractMesh((num_workers,), (WORKERS,), (AxisType.Auto,))
     # The gradients differ between workers, and the parameters do not.
-    varying = jax.tree.map(lambda _: True, params), jax.tree.map(lambda _: False, params)
+    varying = True, False
     with jax.set_mesh(None):
         region = WorkerRegion(mesh, WORKERS)
         region.trace(lambda *trees: jaxprs.append(trace(*trees)), (params, params), varying)

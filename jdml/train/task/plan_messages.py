@@ -10,13 +10,12 @@ from jax.sharding import Mesh
 from jdml._checks import abridged
 from jdml.communicate.exchange import has_masks
 from jdml.compiler.costs.schedule.estimate import can_estimate
+from jdml.compiler.fallback import describe_fallback
 from jdml.compiler.gradient_passes.auto_sharding.explain import explain_specs
 from jdml.compiler.planning.codec import describe_codec
 from jdml.compiler.planning.network import describe_network
 from jdml.compiler.reports.messages import (
-    describe_memory,
     describe_mesh,
-    describe_optimizations,
     describe_rewrites,
     describe_unused_fsdp,
 )
@@ -97,13 +96,14 @@ def describe_search(planner: StepPlanner[UpdateFunction]) -> list[str]:
     """
     task = planner.loss.task
     plan = planner.loss.plan
-    budget = planner.compile().budget
+    compiled = planner.compile()
     lines = list(plan.accumulate.effects)  # `effects` are the messages about a choice.
-    if plan.memory is not None and budget is not None:
-        is_small = plan.memory.size <= _QUIET_FRACTION * budget.usable
+    if compiled.fallback_reason:
+        lines.append(describe_fallback(compiled.fallback_reason))
+    if plan.memory is not None and compiled.budget is not None:
+        is_small = plan.memory.size <= _QUIET_FRACTION * compiled.budget.usable
         if plan.policy.savings - {"accumulate"} or not is_small:
-            lines = describe_memory(plan)
-    lines += describe_optimizations(plan)
+            lines = compiled.describe()
     if plan.fsdp_exchange.chosen_by == "user" and plan.fsdp_exchange.value is not None:
         _ = planner.program.traced  # Tracing records which weights the codec sends.
         lines += describe_codec(task, plan)

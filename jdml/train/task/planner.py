@@ -209,6 +209,7 @@ class TaskPlanner:
         task = self.task
         config = self.example.program.function.config
         step = TrainStep(config, None, task.options.host_batch, self._prepare_call)
+        step.count_repeats = self.count_repeats
         # Joining the processes' batches into a global one is wrong for a loss that pairs parts of
         # its batch. The example batch may have been global, so the first local one is checked.
         if not task.loss_per_worker:

@@ -16,10 +16,10 @@ from jax.sharding import Mesh
 from jdml._typing import PyTree
 from jdml.compiler.planning import kept_workers
 from jdml.compiler.planning.memory_errors import StepTooLargeError
+from jdml.compiler.planning.sharding_plan import plan_loss
 from jdml.compiler.reports.messages import describe_mesh
 from jdml.compiler.step_plan import Decision
 from jdml.sharding.mesh import WORKERS
-from jdml.step.layout.losses import plan_loss
 from jdml.train.saving.record import Json
 from jdml.train.saving.saved_mesh import read_saved_mesh
 from jdml.train.task.plan_messages import describe_layout

@@ -229,10 +229,9 @@ class Task(LossTask):
         trained = filter_trainable(self.trained)
         mesh: Any = AbstractMesh((num_workers,), (WORKERS,), (AxisType.Auto,))
         region = WorkerRegion(mesh, WORKERS if self.has_workers else ())
-        has_worker_dim = jax.tree.map(lambda _: False, trained)
         try:
             with jax.set_mesh(None):
-                return region.trace(init, (trained,), (has_worker_dim,))[0]
+                return region.trace(init, (trained,), False)[0]
         except ValueError:  # The optimizer needs another number of workers; the step reports that.
             return ()
 

@@ -204,7 +204,7 @@ class TrainerUnderTest(StepUnderTest):
         return reference
 
     def _save_memory(self, loss_fn: Any) -> Any:
-        num_chunks = 64 if self._plan.num_chunks.value > 1 else 1
+        num_chunks = 64 if self._plan.num_chunks > 1 else 1
         return apply_all_savings(loss_fn, first_device(self._plan.mesh.value), num_chunks)
 
     def _build_step(
@@ -216,7 +216,7 @@ class TrainerUnderTest(StepUnderTest):
         """Returns a step that reports its gradients, and the specs in which workers send them."""
         planner = self._state.planner.for_batch(self.batch)
         plan = change_plan(planner.loss.plan)
-        if plan.is_optimized.value and is_falling_back():  # The optimized attempt has failed.
+        if plan.is_optimized and is_falling_back():  # The optimized attempt has failed.
             plan = plan.without_optimizations()
         task = planner.loss.task if has_update else _without_update(planner.loss.task)
         config = dataclasses.replace(make_config(task, plan), reported_gradients=reported)

@@ -56,8 +56,6 @@ class FitRun:
         guarantee.warn_if_void("fit", step)
         check_ledger("fit", RunFolders.of_run(self._folder), privacy)
         settings = self._settings = request.settings(state, planner)
-        # The loop repeats a batch that the step cannot split evenly.
-        settings["count_repeats"] = planner.count_repeats
         self._donates = settings.pop("donate", False)
         settings["saving"] = dataclasses.replace(
             settings["saving"],
@@ -150,7 +148,7 @@ class FitRun:
         from jdml.islands import JobInfo  # Imported lazily, as most runs do not need it.
         from jdml.islands.training import run as island_runs
 
-        task, info = self._planner.task, self._request.job_info or JobInfo()
+        task = self._planner.task
         # The island needs a copy of the weights to join its job, and frees the copy afterwards.
         params, model_state = self._state.copy_weights(self._planner)
 
@@ -160,8 +158,7 @@ class FitRun:
 
         settings = {name: x for name, x in self._settings.items() if name != "between"}
         settings["has_trained"] = self._state.belongs_to(self._folder)
-        settings |= {name: getattr(info, name) for name in ("shared", "about", "files", "pooled")}
-        settings["private_weight"] = info.private_weight
+        settings["info"] = self._request.job_info or JobInfo()
         settings |= {"island": island, "model_state": model_state, "begin": after_joining}
         return island_runs.run_with(
             step_fns, params, batches, self._folder, self._num_steps, **settings

@@ -65,10 +65,6 @@ class CheckpointLineage:
         if newest:
             self.started_in = self.origin = None
 
-    def descends_from(self, record: Json) -> bool:
-        """Checks whether the state equals this checkpoint, or was trained further from it."""
-        return self.ancestry.includes(record)
-
     def continues(self, checkpoints: Path) -> bool:
         """Checks whether the state belongs to this run, and is not behind its newest checkpoint."""
         if newest := newest_record(checkpoints):
@@ -84,7 +80,7 @@ class CheckpointLineage:
         if (origin := self.origin) is None:
             return
         newest = newest_record(checkpoints)
-        if newest and not (self.descends_from(newest) or origin.is_start_of(newest)):
+        if newest and not (self.ancestry.includes(newest) or origin.is_start_of(newest)):
             raise ValueError(
                 f"{caller}: the trainer was rewound to step {origin.step} of {origin.folder}, but "
                 f"{checkpoints.parent} already holds a run at step {newest['step']}, "
@@ -141,7 +137,7 @@ def save(
         checkpointer.track(live.step)
         checkpointer.save(number, live.read(), data=live.position(), wait=True)
         lineage.add(checkpointer.last_record)
-    elif number == lineage.best_step and lineage.descends_from(best_record(folder)):
+    elif number == lineage.best_step and lineage.ancestry.includes(best_record(folder)):
         log(
             f"{folder / 'best'} holds these weights already; restore() reads the run's step "
             f"{newest}, so save them in another folder to restore them later"
@@ -163,4 +159,4 @@ def save(
 def _is_same_state(record: Json, live: LiveState, lineage: CheckpointLineage) -> bool:
     """Checks whether a checkpoint of the same step holds this state, as when a script is rerun."""
     saved = {path: record["digests"].get(path) for path in record["leaves"]}
-    return lineage.descends_from(record) or saved == digest_inputs(leaves.by_path(live.read()))
+    return lineage.ancestry.includes(record) or saved == digest_inputs(leaves.by_path(live.read()))

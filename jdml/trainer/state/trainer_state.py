@@ -98,11 +98,12 @@ class TrainerState:
         self.history = None if is_private else StepHistory()
 
     @property
-    def _held(self) -> HeldWeights | HeldTrainState:
+    def held(self) -> HeldWeights | HeldTrainState:
+        """The current state."""
         return self._current
 
-    @_held.setter
-    def _held(self, new: HeldWeights | HeldTrainState) -> None:
+    @held.setter
+    def held(self, new: HeldWeights | HeldTrainState) -> None:
         old_mesh = self._current.planner.mesh
         self._current = new
         if new.planner.mesh != old_mesh:
@@ -111,14 +112,9 @@ class TrainerState:
     # Reading the state
 
     @property
-    def held(self) -> HeldWeights | HeldTrainState:
-        """The current state."""
-        return self._held
-
-    @property
     def planner(self) -> TaskPlanner:
         """The planner of the current state."""
-        return self._held.planner
+        return self.held.planner
 
     @property
     def task(self) -> Task:
@@ -134,22 +130,22 @@ class TrainerState:
     def weights(self, planner: TaskPlanner | None = None) -> Weights:
         """Returns the weights, converted for ``planner`` if given; a step may donate them."""
         self.num_reads += 1
-        weights = self._weights_override or self._held.weights()
-        return transitions.convert_weights(planner or self.planner, self._held, weights)
+        weights = self._weights_override or self.held.weights()
+        return transitions.convert_weights(planner or self.planner, self.held, weights)
 
     def training_weights(self) -> Weights:
         """Returns the weights at which the next step takes its gradient."""
-        held = self._held
+        held = self.held
         return held.training_weights() if isinstance(held, HeldTrainState) else held.weights()
 
     def read_train_state(self) -> TrainState | None:
         """Returns the training state, which exists only after the first step."""
-        return self._held.live().read() if isinstance(self._held, HeldTrainState) else None
+        return self.held.live().read() if isinstance(self.held, HeldTrainState) else None
 
     def copy_model_weights(self) -> Weights:
         """Like :meth:`copy_weights`, with a schedule-free optimizer's result despite ``ema=``."""
         self.announce_converted_model()
-        held = self._held
+        held = self.held
         params, model_state = self.copy_weights()
         if self.task.average is not None and isinstance(held, HeldTrainState):
             params = held.step.with_evaluation_weights(params, held.live().read())
@@ -157,7 +153,7 @@ class TrainerState:
 
     def announce_converted_model(self) -> None:
         """Says once that the user need not convert the weights of a schedule-free optimizer."""
-        held = self._held
+        held = self.held
         if self._has_announced_conversion or not isinstance(held, HeldTrainState):
             return
         if held.has_converted_model:
@@ -186,7 +182,7 @@ class TrainerState:
 
     def belongs_to(self, folder: Path) -> bool:
         """Checks whether the state continues from the newest checkpoint of the run in a folder."""
-        held = self._held
+        held = self.held
         return isinstance(held, HeldTrainState) and held.lineage.continues(
             checkpoint_folder(folder)
         )
@@ -197,7 +193,7 @@ class TrainerState:
         Raises:
           ValueError: the folder holds the original run, or any other.
         """
-        held = self._held
+        held = self.held
         if not isinstance(held, HeldTrainState) or held.lineage.origin is None:
             return None
         held.lineage.protect_other_runs("fit", checkpoint_folder(folder))
@@ -228,27 +224,27 @@ class TrainerState:
         planner = self._planners.new
         loss = planner.task.model_loss
         has_evaluated = self._inferences.cache_info().currsize > 0
-        is_unused = isinstance(self._held, HeldWeights) and not (planner.is_final or has_evaluated)
+        is_unused = isinstance(self.held, HeldWeights) and not (planner.is_final or has_evaluated)
         if is_unused and loss.closes_over_arrays:  # the first step traces it anyway
             return
         if any(all_gather(loss.has_changed(), "comparing the loss with its trace")):
             self.log("loss_fn reads a value that has changed, so it is traced and compiled again")
             planner.keep_mesh()
             mesh = planner.plan.mesh
-            new = TaskPlanner(retrace(planner.task), self._held.arrays, self.log, mesh)
+            new = TaskPlanner(retrace(planner.task), self.held.arrays, self.log, mesh)
             self._planners = WorkerPlanners(new, self.log)
             self._inferences.cache_clear()
 
     def settle_mesh(self, planner: TaskPlanner | None = None) -> None:
         """Makes the mesh final, before something other than the training step depends on it."""
         with self._count_compile_time():
-            (planner or self.planner).settle_mesh(self._held.arrays)
+            (planner or self.planner).settle_mesh(self.held.arrays)
 
     @property
     def planned_step(self) -> StepPlanner[UpdateFunction]:
         """The step for the example batch. The first access finalizes its plan."""
         with self._count_compile_time():
-            return self.planner.finalize(self._held.arrays)
+            return self.planner.finalize(self.held.arrays)
 
     def plan_for_training(self, planner: TaskPlanner) -> StepPlanner[UpdateFunction]:
         """Finalizes a planner's step, and checks that all processes agree on it."""
@@ -263,9 +259,9 @@ class TrainerState:
 
         Any copy that the user retains then counts against the memory budget.
         """
-        if isinstance(self._held, HeldWeights):
-            self._held.shard_user_arrays()
-        return self._held.arrays
+        if isinstance(self.held, HeldWeights):
+            self.held.shard_user_arrays()
+        return self.held.arrays
 
     def step_fns(self, planner: TaskPlanner, reuse_current: bool = False) -> Step:
         """Returns ``(init_state, step)`` for a planner.
@@ -274,7 +270,7 @@ class TrainerState:
         ``reuse_current``, the current state's step is returned if it has this planner.
         """
         self.plan_for_training(planner)
-        held = self._held
+        held = self.held
         if isinstance(held, HeldTrainState) and held.planner is planner:
             return Step(Init(held.step), held.step) if reuse_current else held.step.fork()
         return planner.step.fork()
@@ -286,7 +282,7 @@ class TrainerState:
         Planning compiles the step too, unless ``memory=math.inf``. Here it is compiled only if
         ``is_needed``, there is a single process, and the state consists of unplaced weights.
         """
-        planned, held = self.plan_for_training(planner), self._held
+        planned, held = self.plan_for_training(planner), self.held
         # Processes with GPUs tune their kernels together, so they must compile in the same order.
         if (
             not is_needed
@@ -316,7 +312,7 @@ class TrainerState:
     def step(self, batch: PyTree) -> Metrics:
         """Takes one step."""
         self.check_not_fitting("step")
-        if isinstance(self._held, HeldWeights):
+        if isinstance(self.held, HeldWeights):
             # Precompile the step for the example batch only if this batch will use it.
             with self._compile_in_background(self.planner, self._reader.matches_example(batch)):
                 self._ensure_train_state()
@@ -356,7 +352,7 @@ class TrainerState:
     def load(self, options: LoadOptions) -> None:
         """Replaces the state with the weights of a source, at step 0."""
         self.check_not_fitting("load")
-        self._held, lines = transitions.from_source(self._held, self._planners.new, options)
+        self.held, lines = transitions.from_source(self.held, self._planners.new, options)
         for line in lines:
             self.log(line)
 
@@ -376,8 +372,8 @@ class TrainerState:
             if step is not None:
                 rewinding.check_step(checkpointer, step, self.task.options.privacy is not None)
             planner = self.planner_for(folder, step)
-            self._held, notes = transitions.from_checkpoint(
-                self._held, planner, self.step_fns(planner), checkpointer, self.key, number=step
+            self.held, notes = transitions.from_checkpoint(
+                self.held, planner, self.step_fns(planner), checkpointer, self.key, number=step
             )
             if PrivacyGuarantee.from_record(checkpointer.restored_record).is_private:
                 self._continue_privacy_budget(checkpointer)
@@ -392,7 +388,7 @@ class TrainerState:
 
     def _ensure_train_state(self) -> HeldTrainState:
         """Returns the training state, initializing the optimizer if only weights are held."""
-        if isinstance(held := self._held, HeldTrainState):
+        if isinstance(held := self.held, HeldTrainState):
             return held
         if held.step_number:
             raise ValueError(
@@ -403,12 +399,12 @@ class TrainerState:
         new = transitions.from_weights(
             held, held.planner, step_fns, self.weights(), self.key, CheckpointLineage()
         )
-        self._held = new
+        self.held = new
         return new
 
     def _save_frozen(self, checkpointer: Checkpointer) -> None:
         """Saves the loaded frozen weights in the run's folder, unless they are there already."""
-        if loaded := self._held.loaded_frozen:
+        if loaded := self.held.loaded_frozen:
             step = self._ensure_train_state().step
             params = step.with_frozen(step.abstract_state.params)
             frozen.save(checkpointer.folder.parent, params, loaded)
@@ -443,7 +439,7 @@ class TrainerState:
         Returns:
           The state, and messages on how the script differs from the saved run.
         """
-        held, notes = self._held, list[str]()
+        held, notes = self.held, list[str]()
         if isinstance(held, HeldWeights):
             held.is_donated = donates
         if donates:
@@ -465,26 +461,26 @@ class TrainerState:
             # Reload to reset the residuals, or because the step of a retraced loss may shard the
             # state differently.
             if residual == "reset" or held.step is not step_fns.step:
-                self._held, notes = read_checkpoint(residual)
+                self.held, notes = read_checkpoint(residual)
         elif checkpointer.latest_step() is None:
             # Case 2: start a new run from the current weights.
             checkpointer.check_room(planner.state.abstract)
             with self._compile_in_background(planner, first_batch_matches):
                 new = self._new_run(planner, step_fns, checkpointer, key)
             held.offload()
-            self._previous, self._held = held, new
+            self._previous, self.held = held, new
         else:
             # Case 3: resume from the folder's newest checkpoint.
             # A rewound state, or the run's own best model, is not meant as its initial weights.
             is_from_run = isinstance(held, HeldTrainState) and (
                 held.lineage.origin is not None
-                or held.lineage.descends_from(lineage.best_record(folder))
+                or held.lineage.ancestry.includes(lineage.best_record(folder))
             )
             with self._compile_in_background(planner, first_batch_matches):
                 resumed, notes = read_checkpoint(residual, compares_initial=not is_from_run)
             if isinstance(held, HeldTrainState) and held.lineage.origin is None:
                 notes.append(_describe_replaced_state(held, resumed.step_number))
-            self._previous, self._held = held, resumed
+            self._previous, self.held = held, resumed
         self._previous = None if donates else self._previous
         training = self._ensure_train_state()
         # From here until running() exits, check_not_fitting rejects changes by the user.
@@ -499,12 +495,12 @@ class TrainerState:
         self, planner: TaskPlanner, step_fns: Step, checkpointer: Checkpointer, key: jax.Array | int
     ) -> HeldTrainState:
         """Returns a state at step 0, and registers its initial weights with the checkpointer."""
-        if number := self._held.step_number:
+        if number := self.held.step_number:
             self.log(f"this new run starts from the weights of step {number}, at its step 0")
         params, model_state = weights = self.weights(planner)
         new_lineage = CheckpointLineage(started_in=checkpointer.folder)
-        new = transitions.from_weights(self._held, planner, step_fns, weights, key, new_lineage)
-        digests = self._held.digests() if isinstance(self._held, HeldWeights) else {}
+        new = transitions.from_weights(self.held, planner, step_fns, weights, key, new_lineage)
+        digests = self.held.digests() if isinstance(self.held, HeldWeights) else {}
         checkpointer.track(step_fns.step, params, key, model_state, digests=digests)
         return new
 
@@ -536,9 +532,9 @@ class TrainerState:
 
         Otherwise the last completed step is kept. A rollback after a NaN is noted on ``error``.
         """
-        held, previous = self._held, self._previous
+        held, previous = self.held, self._previous
         if previous is not None and held.step_number == self._run_start_step:
-            self._held = previous  # the run has taken no step
+            self.held = previous  # the run has taken no step
             return
         is_nan = isinstance(error, recovery.NotFiniteError)
         if not (
@@ -550,28 +546,28 @@ class TrainerState:
         if donates:  # nothing is read now, but the next fit resumes from the folder
             held.lineage = CheckpointLineage()
         elif previous is not None and self._run_start_step == 0:
-            self._held = previous
+            self.held = previous
             error.add_note("The trainer has returned to its state before this call of fit.")
         elif self.belongs_to(folder):
             self.restore(folder, missing_ok=True)
-            error.add_note(f"The trainer has returned to step {self._held.step_number}.")
+            error.add_note(f"The trainer has returned to step {self.held.step_number}.")
 
     def finish_donated_run(self, weights: Weights, number: int) -> None:
         """Ends a run with ``donate=True``, keeping its weights and dropping the optimizer state."""
-        held = self._held
-        self._held = HeldWeights(weights, held.planner, held.loaded_frozen, held.guarantee, number)
+        held = self.held
+        self.held = HeldWeights(weights, held.planner, held.loaded_frozen, held.guarantee, number)
 
     def finish_run(self, weights: Weights, number: int, folder: Path) -> Weights:
         """Ends a run with the weights of step ``number``, which is its last or its best step.
 
         Returns these weights as arrays that later steps do not donate.
         """
-        if number != self._held.step_number:
+        if number != self.held.step_number:
             step_fns, record = self.step_fns(self.planner), lineage.best_record(folder)
-            self._held = transitions.from_best(
-                self._held, step_fns, weights, self.key, number, record
+            self.held = transitions.from_best(
+                self.held, step_fns, weights, self.key, number, record
             )
-            return self._held.share_weights()
+            return self.held.share_weights()
         return self._ensure_train_state().share_weights(weights)
 
 

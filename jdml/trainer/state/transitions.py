@@ -17,15 +17,16 @@ from jdml.migrations.checkpoints import migrate_trainer_state
 from jdml.runtime.garbage import collecting_rarely
 from jdml.runtime.messages import all_gather
 from jdml.sharding.multihost.arrays import put_local_shards
-from jdml.sharding.paths import leaves_with_paths, path_str
+from jdml.sharding.paths import leaves_with_paths, path_str, replace_leaves
 from jdml.sharding.trees.optimizer import specs_like
 from jdml.train import Checkpointer, Step, TrainState
 from jdml.train.privacy.guarantee import PrivacyGuarantee, inherit_guarantee
 from jdml.train.running import recovery
 from jdml.train.running.live_state import LiveState
-from jdml.train.saving.chain import find_schedule_counts
+from jdml.train.saving.chain import ROOT
 from jdml.train.saving.digest import digest_inputs
 from jdml.train.saving.leaves import by_path
+from jdml.train.saving.optimizer_match import list_entries_by_optimizer
 from jdml.train.saving.reading import newest_record
 from jdml.train.saving.record import Json
 from jdml.train.saving.residuals import ResidualPolicy
@@ -108,17 +109,13 @@ def from_best(
 
 def _set_step_counters(state: TrainState, number: int) -> TrainState:
     """Sets the state's step, and the counters of the optimizer's schedules, to ``number``."""
-    counts = {"step", *find_schedule_counts(state.opt_state, state.params)}
-
-    def set_counter(path: Any, x: jax.Array) -> jax.Array:
-        sharding: Any = x.sharding
-        return (
-            put_local_shards(np.full(x.shape, number, x.dtype), sharding)
-            if path_str(path) in counts
-            else x
-        )
-
-    return jax.tree.map_with_path(set_counter, state)
+    entries = list_entries_by_optimizer(state, ())[ROOT]
+    paths = {"step", *(path for entry in entries if entry.counts_steps for path in entry.leaves)}
+    counters = {}
+    for path, old in leaves_with_paths(state):
+        if path in paths:
+            counters[path] = put_local_shards(np.full(old.shape, number, old.dtype), old.sharding)
+    return replace_leaves(state, counters)
 
 
 @collecting_rarely()

@@ -120,7 +120,7 @@ def test_error_feedback_keeps_what_was_not_sent(params):
     options = {"mesh": MESH, "devices": jax.devices()[:4], "compiler_options": OVERLAP}
     trainer = jdml.Trainer(params, loss_fn, tx, BATCH, **options)
     trainer.step(BATCH)
-    residuals = optax.tree.get(trainer._state._held.arrays, "residual")
+    residuals = optax.tree.get(trainer._state.held.arrays, "residual")
     unsent = flatten(jax.tree.map(lambda x: x.mean(0), residuals))
     sent = flatten(params) - flatten(trainer.model)
     np.testing.assert_allclose(

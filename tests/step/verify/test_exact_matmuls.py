@@ -11,7 +11,7 @@ import pytest
 
 import jdml
 from jdml.compiler.loss_passes.attention.report import AttentionReport, Site
-from jdml.compiler.step_plan import Decision, FusedAttention
+from jdml.compiler.step_plan import FusedAttention
 from jdml.kernels.attention.backends import SPLASH
 from jdml.kernels.backends import Choice
 from jdml.step.verify.exact_matmuls import settle_with_exact_matmuls
@@ -100,7 +100,7 @@ def test_the_first_verdict_stays_if_exact_matmuls_do_not_fit():
 
 def test_it_says_that_splash_has_not_run_with_exact_matmuls():
     report = AttentionReport(replaced=(Site("model.py:1", 1, choice=Choice(SPLASH)),))
-    plan = types.SimpleNamespace(attention=Decision(FusedAttention(512, report), "jdml"))
+    plan = types.SimpleNamespace(attention=FusedAttention(512, report))
     rounded, exact = (Verification("one device", 1.0, 1.0, {"w": x}, 2 * x) for x in (0.2, 1e-6))
     result = settle_with_exact_matmuls(rounded, lambda: exact, [plan])
     assert result

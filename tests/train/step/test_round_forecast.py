@@ -47,11 +47,13 @@ def test_the_forecast_from_inside_a_round_is_exact(name):
     assert 0 < sum(taken) < 12
 
 
-def test_rounds_that_depend_on_the_loss_have_no_forecast():
+@pytest.mark.parametrize("source", ["loss", "key"])
+def test_rounds_that_depend_on_the_loss_or_the_key_have_no_forecast(source):
     rounds = aggregate.average_params("data", 2)
 
     def update(updates, state, params, *, value, **extra):
-        state = state._replace(steps=state.steps + (value > 1).astype(int))
+        skips = value > 1 if source == "loss" else jax.random.bernoulli(extra["wire"].key)
+        state = state._replace(steps=state.steps + skips.astype(int))
         return rounds.update(updates, state, params, **extra)
 
     _, step = build(optax.chain(SGD, optax.GradientTransformationExtraArgs(rounds.init, update)))

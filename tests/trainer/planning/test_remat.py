@@ -43,7 +43,7 @@ def plan_of(trainer):
 
 
 def recomputed(trainer):
-    return round(LAYERS * plan_of(trainer).remat.value.fraction)
+    return round(LAYERS * plan_of(trainer).remat.fraction)
 
 
 def peak(trainer):
@@ -124,7 +124,7 @@ def test_a_scan_keeps_its_matmuls_where_that_fits_and_pays(
     trainer = jdml.Trainer(params, gated, optax.sgd(1.0), x, memory=memory, **options)
     trainer.step(x)
     assert recomputed(trainer) in whole
-    assert plan_of(trainer).remat.value.others == others
+    assert plan_of(trainer).remat.others == others
     assert compilations() <= (2 if len(whole) > 1 else 1)
     assert peak(trainer) <= memory
     gradient = jax.jit(jax.grad(gated))(params, x)

@@ -412,14 +412,14 @@ def assume(
 
 
 def _find_growing_dims(whole: Atom, part: Atom) -> list[int]:
-    shapes = (getattr(atom.aval, "shape", ()) for atom in (whole, part))
-    return [dim for dim, (large, small) in enumerate(zip(*shapes, strict=False)) if large != small]
+    sizes = zip(get_shape(whole), get_shape(part), strict=False)
+    return [dim for dim, (large, small) in enumerate(sizes) if large != small]
 
 
 def _shrinks(whole: Atom, part: Atom) -> bool:
     """Checks for a dim that is smaller in the whole batch, as in chunks of a fixed size."""
-    shapes = (getattr(atom.aval, "shape", ()) for atom in (whole, part))
-    return any(large < small for large, small in zip(*shapes, strict=False))
+    sizes = zip(get_shape(whole), get_shape(part), strict=False)
+    return any(large < small for large, small in sizes)
 
 
 def _outline(program: InlinedJaxpr) -> list[Any]:

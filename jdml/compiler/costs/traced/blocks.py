@@ -33,7 +33,7 @@ from jdml.compiler.loss_passes.remat import (
     dots_policy,
     find_remat_groups,
 )
-from jdml.tracing.primitives import OpKind, get_op_kind
+from jdml.tracing.primitives import OpKind, get_op_kind, is_contraction
 from jdml.tracing.walk import get_bodies, walk_equations
 
 _MAX_FRACTIONS = 64  # the most remat fractions that a search tries
@@ -224,7 +224,7 @@ def _estimate_cost(matmul: MatmulOp) -> float:
 
 def _is_dot(equation: JaxprEqn) -> bool:
     """Checks whether the policy ``"dots"`` saves the equation's results."""
-    if get_op_kind(equation) in (OpKind.MATMUL, OpKind.CONVOLUTION):
+    if is_contraction(equation):
         operands = (x.aval for x in equation.invars)
         return dots_policy(equation.primitive, *operands, **equation.params)
     return _is_attention(equation)

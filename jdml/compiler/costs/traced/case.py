@@ -50,7 +50,7 @@ from jdml.compiler.loss_passes.remat import FractionPolicy, OthersPolicy
 from jdml.compiler.pipeline.automatic.micro_batches import choose_micro_batches
 from jdml.compiler.step_plan import describe_recomputed
 from jdml.runtime.wording import format_bytes
-from jdml.sharding.batches.samples import batch_size_gcd, resolve_sample_dims
+from jdml.sharding.batches.samples import batch_size_gcd, resolve_sample_dims, tree_nbytes
 from jdml.sharding.paths import holds_modules
 
 _OTHERS_BY_REMAT: dict[Remat, OthersPolicy] = {"dots": "dots", "attention": "attention"}
@@ -413,13 +413,9 @@ class TracedRun(PlannedRun):
     @functools.cached_property
     def _optimizer_copies(self) -> float:
         """The size of the optimizer state, in copies of the trained parameters."""
-
-        def count_bytes(tree: PyTree) -> int:
-            return sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(tree))
-
         if (state_bytes := self.optimizer_bytes) is None:
-            state_bytes = count_bytes(jax.eval_shape(self.optimizer.init, self._trained))
-        return state_bytes / max(count_bytes(self._trained), 1) + self.algorithm.kept_copies
+            state_bytes = tree_nbytes(jax.eval_shape(self.optimizer.init, self._trained))
+        return state_bytes / max(tree_nbytes(self._trained), 1) + self.algorithm.kept_copies
 
     @functools.cached_property
     def _analysis(self) -> LossAnalysis:

@@ -23,8 +23,9 @@ from jdml.compiler.pipeline.automatic.channels import Message, rewrap_keys
 from jdml.compiler.pipeline.automatic.segmented_model import LayerVariant, SegmentedModel
 from jdml.compiler.pipeline.automatic.segments import ModelSegment
 from jdml.compiler.pipeline.blocks import LayerKind
-from jdml.compiler.pipeline.stage import get_accumulator_dtype, get_at, make_zeros
+from jdml.compiler.pipeline.stage import get_accumulator_dtype, get_at
 from jdml.sharding.batches.counts import multiply_by_weight
+from jdml.tracing.call import make_zeros
 from jdml.tracing.interpret import Environment
 from jdml.tracing.signature import get_shape_and_dtype
 

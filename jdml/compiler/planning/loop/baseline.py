@@ -67,7 +67,7 @@ class Baseline:
         policy = MemoryPolicy(
             self.task.accumulate,
             stores_scores=self._can_store_scores,
-            is_optimized=self.plan.is_optimized.value,
+            is_optimized=self.plan.is_optimized,
         )
         return policy._replace(remat=self.get_memory_costs(policy).remat_levels[0])
 
@@ -208,16 +208,16 @@ class Baseline:
     def _can_store_scores(self) -> bool:
         """Whether attention would loop over slow tiles, and may instead stay unfused."""
         plan = self.plan
-        return plan.attention.value.report.has_slow_tiles and plan.may_store_scores
+        return plan.attention.report.has_slow_tiles and plan.may_store_scores
 
     def _get_costs(self, stores_scores: bool) -> TaskCosts:
         return self._unfused_costs if stores_scores else self.costs
 
     @functools.cached_property
     def _unfused_costs(self) -> TaskCosts:
-        attention = self.plan.attention.value._replace(stores_scores=True)
+        attention = self.plan.attention._replace(stores_scores=True)
         loss = apply_attention_fusion(self.task, attention, first_device(self.mesh))
-        if not self.plan.is_optimized.value:
+        if not self.plan.is_optimized:
             loss = traced_without_optimizations(loss)
         task = self.costs.task.replace(loss=loss)
         return TaskCosts(task, self.costs.devices, self.task.options.remat)

@@ -49,7 +49,7 @@ class TrainingSpace(StepSpace):
         self.budget = budget
         self.variant = variant
         self.options = first.task.options
-        self.is_optimized = first.plan.is_optimized.value
+        self.is_optimized = first.plan.is_optimized
         self.has_rivals = first.may_be_plain
         self._move_to = move_to
         self._later_batch = later_batch
@@ -224,7 +224,7 @@ class TrainingSpace(StepSpace):
         """Returns the winner's plan, with its size and its messages."""
         baseline = self.get_baseline(choice.candidate)
         policy = choice.candidate.policy
-        return training_messages.explain_plan(baseline, policy, choice.measurement, self.budget)
+        return training_messages.explain_plan(baseline, policy, choice.measurement)
 
     def explain_refusal(self, measurements: Measurements) -> str:
         if self._later_batch:

@@ -46,25 +46,18 @@ def describe_revision(
     return line if new_mesh is None else f"{line}, for {format_mesh(new_mesh)}"
 
 
-def explain_plan(
-    baseline: Baseline, policy: MemoryPolicy, measurement: Measurement, budget: MemoryBudget
-) -> StepPlan:
+def explain_plan(baseline: Baseline, policy: MemoryPolicy, measurement: Measurement) -> StepPlan:
     """Returns the plan with a policy that has been compiled, with its size and its messages."""
     plan = baseline.plan.with_policy(policy)
     memory = StepMemory(
         size=float(measurement.peak_bytes),
-        is_measured=not measurement.is_estimated,
+        chunk_lines=baseline.costs.chunk_choices.describe(policy.num_chunks),
         num_blocks=_count_blocks(baseline, policy),
     )
-    chunk_lines = baseline.costs.chunk_choices.describe(policy.num_chunks)
-    accumulation_lines = _describe_accumulation(baseline, policy)
-    return dataclasses.replace(
-        plan,
-        memory=memory,
-        remat=dataclasses.replace(plan.remat, reason=measurement.describe_use(budget)),
-        num_chunks=dataclasses.replace(plan.num_chunks, effects=chunk_lines),
-        accumulate=dataclasses.replace(plan.accumulate, effects=accumulation_lines),
+    accumulate = dataclasses.replace(
+        plan.accumulate, effects=_describe_accumulation(baseline, policy)
     )
+    return dataclasses.replace(plan, memory=memory, accumulate=accumulate)
 
 
 def _count_blocks(baseline: Baseline, policy: MemoryPolicy) -> int:
@@ -105,7 +98,7 @@ def explain_refusal(
       baseline, smallest: The candidate whose size and remedies the message gives.
       tried: The compiled candidates.
     """
-    advice = attention.memory_advice(baseline.plan.attention.value)
+    advice = attention.memory_advice(baseline.plan.attention)
     if not fits_by_estimate(first.plan.mesh):
         advice = advise_without_mesh(first.costs) + advice
     if len(tried) > 1:

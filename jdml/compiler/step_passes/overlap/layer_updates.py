@@ -28,7 +28,9 @@ from jdml.compiler.step_passes.overlap.layer_exchanges import (
     split_sums_over_layers,
 )
 from jdml.compiler.step_passes.overlap.layer_slices import LayerSlice, without_results
-from jdml.tracing.call import trace_call
+from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import PerformanceWarning
+from jdml.tracing.call import make_zeros, trace_call
 from jdml.tracing.dataflow import collect_inputs, find_needed_equations, remove_dead_code
 from jdml.tracing.inlining import InlinedJaxpr
 from jdml.tracing.interpret import (
@@ -39,7 +41,7 @@ from jdml.tracing.interpret import (
     run_equations,
     trace_replacement,
 )
-from jdml.tracing.walk import get_aval, get_scan_counts, get_shape
+from jdml.tracing.walk import get_scan_counts, get_shape
 
 
 def with_layer_updates(step: Callable[..., Any]) -> Callable[..., Any]:
@@ -51,11 +53,17 @@ def with_layer_updates(step: Callable[..., Any]) -> Callable[..., Any]:
         new_state, _ = traced.rebuild(program.outputs)
         pairs = zip(jax.tree.leaves(new_state), program.inputs, strict=False)
         old_values = {new: old for new, old in pairs if isinstance(new, Var)}
-        equations = program.equations
-        if not program.effects:
-            equations, exchanges = split_off_exchanges(program)
-            for exchanged in exchanges:
-                equations = _fuse(equations, exchanged, old_values, program.outputs)
+        equations, exchanges = split_off_exchanges(program)
+        if program.effects or not any(find_layer_scan(equations, x) for x in exchanges):
+            warn_once_per_job(
+                "make_step(in_backward=...): the gradients are exchanged after the backward pass, "
+                "because the step prints, or its scan over layers is inside another loop or a "
+                "shard_map. Change that, and leave out mapping=.",
+                PerformanceWarning,
+            )
+            return traced.rebuild(evaluate(traced.jaxpr, traced.inputs))
+        for exchanged in exchanges:
+            equations = _fuse(equations, exchanged, old_values, program.outputs)
         values = program.constants | dict(zip(program.inputs, traced.inputs, strict=True))
         run_equations(equations, values)
         return traced.rebuild(read_values(values, program.outputs))
@@ -121,7 +129,7 @@ class _UpdatingLoop:
     def run(self, *operands: Any) -> list[Any]:
         """Returns the values of ``results``."""
         self._values = dict(zip(self._inputs, operands, strict=True))
-        arrays = [jnp.moveaxis(_allocate(x), dim, 0) for x, dim in self._written.items()]
+        arrays = [jnp.moveaxis(make_zeros(x.aval), dim, 0) for x, dim in self._written.items()]
         for (old, dim), position in self._overwritten.items():
             arrays[position] = jnp.moveaxis(self._values[old], dim, 0)
         num_constants, num_carries = get_scan_counts(self._scan)
@@ -131,7 +139,7 @@ class _UpdatingLoop:
             self._differentiate,
             self._update,
             arrays,
-            (carries, list(map(_allocate, self._stacks))),
+            (carries, make_zeros([x.aval for x in self._stacks])),
             num_layers=params["length"],
             reverse=params["reverse"],
             unroll=params["unroll"],
@@ -176,8 +184,3 @@ class _UpdatingLoop:
             jax.lax.optimization_barrier(arrays[position]) if is_for_matmul else arrays[position]
         )
         return jnp.moveaxis(jax.lax.dynamic_slice_in_dim(array, index, 1), 0, dim)
-
-
-def _allocate(variable: Var) -> jax.Array:
-    aval = get_aval(variable)
-    return jnp.zeros(aval.shape, aval.dtype)

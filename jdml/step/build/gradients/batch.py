@@ -5,7 +5,7 @@ step, before the loss is called.
 """
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import jax
@@ -23,6 +23,7 @@ from jdml.sharding.batches.samples import (
     describe_examples,
     describe_idle_devices,
     list_batch_sizes,
+    map_with_dims,
     resolve_sample_dims,
     sample_spec,
 )
@@ -73,7 +74,7 @@ def split_batch(config: GradientConfig, batch: PyTree, may_warn: bool) -> PyTree
             mesh, leaf, PartitionSpec(workers, *_make_spec(mesh, leaf.shape[1:], dim, axes))
         )
 
-    return _map_with_dims(config, split, batch)
+    return map_with_dims(split, batch, config.sample_dims)
 
 
 def split_micro_batches(config: GradientConfig, batch: PyTree) -> PyTree:
@@ -88,7 +89,7 @@ def split_micro_batches(config: GradientConfig, batch: PyTree) -> PyTree:
         spec = PartitionSpec(None, *_make_spec(config.mesh, leaf.shape, dim, config.batch_axes))
         return constrain_on(config.mesh, SplitDim(dim).split(leaf, config.accumulate), spec)
 
-    return _map_with_dims(config, split, batch)
+    return map_with_dims(split, batch, config.sample_dims)
 
 
 def get_part_shapes(config: GradientConfig, batch: PyTree, num_parts: int) -> PyTree:
@@ -100,7 +101,7 @@ def get_part_shapes(config: GradientConfig, batch: PyTree, num_parts: int) -> Py
             shape[dim] = max(shape[dim] // num_parts, 1)
         return jax.ShapeDtypeStruct(shape, leaf.dtype)
 
-    return _map_with_dims(config, take, batch)
+    return map_with_dims(take, batch, config.sample_dims)
 
 
 def choose_num_micro_batches(config: GradientConfig, batch: PyTree) -> int:
@@ -175,15 +176,6 @@ def check_batch(
             )
 
 
-def _map_with_dims(
-    config: GradientConfig, function: Callable[[jax.Array, int | None], Any], batch: PyTree
-) -> PyTree:
-    """Applies ``function(leaf, its batch dim)`` to each leaf."""
-    leaves, structure = jax.tree.flatten(batch)
-    dims = resolve_sample_dims("step", batch, config.sample_dims)
-    return jax.tree.unflatten(structure, map(function, leaves, dims))
-
-
 def shard_divisible_leaves(config: GradientConfig, batch: PyTree) -> PyTree:
     """Shards the examples of each leaf over ``batch_axes``, if these divide their number."""
     num_shards = count_shards(config.batch_axes, config.mesh)
@@ -195,7 +187,7 @@ def shard_divisible_leaves(config: GradientConfig, batch: PyTree) -> PyTree:
             config.mesh, leaf, _make_spec(config.mesh, leaf.shape, dim, config.batch_axes)
         )
 
-    return _map_with_dims(config, shard, batch)
+    return map_with_dims(shard, batch, config.sample_dims)
 
 
 def _replicate_uneven_leaves(config: GradientConfig, batch: PyTree) -> PyTree:
@@ -207,7 +199,7 @@ def _replicate_uneven_leaves(config: GradientConfig, batch: PyTree) -> PyTree:
             return leaf
         return constrain_on(config.mesh, leaf, _make_spec(config.mesh, leaf.shape, dim, ()))
 
-    return _map_with_dims(config, replicate, batch)
+    return map_with_dims(replicate, batch, config.sample_dims)
 
 
 def _make_spec(

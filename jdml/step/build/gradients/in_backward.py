@@ -5,12 +5,14 @@ The pass ``layer_updates`` then moves their exchange and their update into that 
 """
 
 import collections
+import dataclasses
+from typing import Any
 
+import optax
 from jax.extend.core import Var
 
+from jdml.communicate import Wire
 from jdml.compiler.step_passes.overlap.layer_exchanges import find_layer_scan
-from jdml.runtime.warn import warn_once_per_job
-from jdml.runtime.warning_categories import PerformanceWarning
 from jdml.sharding.paths import leaves_with_paths
 from jdml.step.build.gradients.interface import GradientInputs, Gradients
 from jdml.step.build.gradients.per_worker import WorkerGradient
@@ -21,6 +23,21 @@ from jdml.tracing.primitives import OpKind, get_op_kind
 from jdml.tracing.walk import get_shape, walk_equations
 
 _LAYER_DIM = 1  # after the worker dim
+
+
+def chain_by_layer(
+    exchange: optax.GradientTransformation, tx: optax.GradientTransformation
+) -> optax.GradientTransformation:
+    """Returns ``optax.chain(exchange, tx)``, in which only ``exchange`` goes layer by layer."""
+
+    def with_wire(part: Any, **changes: Any) -> optax.GradientTransformation:
+        def update(*arguments: Any, wire: Wire, **others: Any) -> Any:
+            wire = dataclasses.replace(wire, **changes)
+            return optax.with_extra_args_support(part).update(*arguments, wire=wire, **others)
+
+        return optax.GradientTransformationExtraArgs(part.init, update)
+
+    return optax.chain(with_wire(exchange, in_backward=True), with_wire(tx, stacks=()))
 
 
 class InBackwardGradient(WorkerGradient):
@@ -41,12 +58,5 @@ class InBackwardGradient(WorkerGradient):
                 continue
             if scan := find_layer_scan(program.equations, {gradient: _LAYER_DIM}):
                 paths_by_scan[scan].add(path)
-        if not paths_by_scan:
-            warn_once_per_job(
-                "make_step(in_backward=...): the gradients are exchanged after the backward pass, "
-                "because no scan computes them layer by layer. Move the scan over layers out of "
-                "other loops and of shard_map, and leave out mapping=.",
-                PerformanceWarning,
-            )
         result: Gradients = traced.rebuild(evaluate(traced.jaxpr, traced.inputs))
         return result.replace(stacks=tuple(map(frozenset, paths_by_scan.values())))

@@ -45,14 +45,12 @@ class WorkerChain:
       region: The ``shard_map`` over the workers.
       wire_specs: The specs in which the parameters or their gradients are exchanged.
       one_message: Lets two workers exchange compressed values in a single all-gather.
-      in_backward: Whether all scanned layers are exchanged one by one, with any codec.
     """
 
     tx: optax.GradientTransformationExtraArgs
     region: WorkerRegion
     wire_specs: WireSpecs
     one_message: OneMessage
-    in_backward: bool = False
 
     @property
     def has_workers(self) -> bool:
@@ -137,14 +135,8 @@ class WorkerChain:
             mean, _ = self.tx.update(gradients, self.tx.init(gradients), wire=wire)
             return mean
 
-        # The region takes a boolean per leaf, which is True if the leaf has a worker dim.
-        gradient_flags = jax.tree.map(lambda _: True, gradients)
-        key_flag = False
-        mean_flags = jax.tree.map(lambda _: False, gradients)
         with jax.named_scope(UPDATE_SCOPE):
-            return self.region.run(
-                on_worker, (gradients, key), (gradient_flags, key_flag), mean_flags
-            )
+            return self.region.run(on_worker, (gradients, key), (True, False), False)
 
     def _make_wire(self, key: jax.Array, **fields: Any) -> Wire:
         worker_axes = entry_to_axes(self.region.axis)
@@ -155,7 +147,6 @@ class WorkerChain:
             specs=self.wire_specs,
             has_workers=self.has_workers,
             one_message=self.one_message,
-            in_backward=self.in_backward,
             **fields,
         )
 

@@ -49,11 +49,12 @@ class WorkerRegion(NamedTuple):
         Args:
           f: The function of one worker, which sees no worker dims.
           args: Its arguments.
-          arg_flags: True for each leaf of ``args`` that has a leading worker dim.
-          out_flags: True for each output leaf that should get a leading worker dim.
+          arg_flags: A prefix tree of ``args``, with True for the leaves that have a worker dim.
+          out_flags: Likewise, with True for the outputs that should get one.
           updated: Indices of the arguments for which ``f`` returns new values that should reuse
             their buffers.
         """
+        arg_flags = jax.tree.broadcast(arg_flags, args)
 
         def body(*stacked: PyTree) -> PyTree:
             unstacked = self.unstack(stacked, arg_flags)
@@ -69,7 +70,7 @@ class WorkerRegion(NamedTuple):
                     self.prevent_fusion(mark_varying(x, self.axis))[None] if flag else x
                 ),
                 outputs,
-                out_flags,
+                jax.tree.broadcast(out_flags, outputs),
             )
 
         # JAX constrains the result of every operation beside an automatic axis, even one of size 1,
@@ -90,6 +91,7 @@ class WorkerRegion(NamedTuple):
 
         A flag is True if the output varies over the axes ``along``, by default all worker axes.
         """
+        arg_flags = jax.tree.broadcast(arg_flags, args)
         seen: list[PyTree] = []
 
         def body(*stacked: PyTree) -> tuple[()]:

@@ -179,9 +179,7 @@ class ForwardProgram(BatchProgram):
         # The cache logs each message only once.
         self._log_message = functools.cache(lambda line: context.log(f"{caller}: {line}"))
         self._log_plan = functools.cache(context.log)
-        self._passes = ForwardPasses(
-            options.precision, plan.attention.value, mesh, plan.may_store_scores
-        )
+        self._passes = ForwardPasses(options.precision, plan.attention, mesh, plan.may_store_scores)
         self._activations = ActivationSharder(
             mesh, self._batch_axes, rules, options.constrain_activations, quantizes=False
         )
@@ -256,5 +254,5 @@ class ForwardProgram(BatchProgram):
             micro_batch_counts=list_micro_batch_counts(batch_size, num_shards, min_count),
             could_use_tiles=lambda function: self._passes.could_use_tiles(),
             refusal=ForwardRefusal(f"{self._placer.caller}:", batch_size, whose_memory, remedy),
-            starts_chunked=context.plan.num_chunks.value > 1,
+            starts_chunked=context.plan.num_chunks > 1,
         )
