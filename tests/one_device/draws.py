@@ -150,6 +150,7 @@ def draw_division(draws, has_experts):
     likely = {"data": 0.7, "stage": 0.3, "fsdp": 0.4, "seq": 0.25, "model": 0.35}
     likely["expert"] = 0.5 * has_experts
     while True:
+        # in_backward is mostly used with data parallelism alone.
         rare = {axis: 0.2 if in_backward and axis != "data" else 1 for axis in likely}
         sizes = {axis: 1 + (draws.random() < p * rare[axis]) for axis, p in likely.items()}
         accumulate = 1 + (draws.random() < (0.1 if in_backward else 0.4))

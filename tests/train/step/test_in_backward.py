@@ -14,6 +14,7 @@ from jdml.aggregate import average_params, mean_gradients
 from jdml.communicate import error_feedback
 from jdml.communicate.codecs import int8, power_sgd
 from jdml.models import Transformer, TransformerConfig, training_loss
+from jdml.rewrite import remat_blocks
 from jdml.sharding import collectives, make_mesh, no_mesh, presets, scan_layers
 from jdml.train import make_step
 from tests.support.marks import slow
@@ -151,6 +152,8 @@ MODELS = {
     "no gradient": lambda p, x: stack(p, "second", jax.lax.stop_gradient(stack(p, "first", x))),
     "in a loop": lambda p, x: stack(p, "second", jax.lax.map(lambda x: stack(p, "first", x), x)),
     "twice": lambda p, x: stack(p, "first", stack(p, "first", x)),
+    "printing": lambda p, x: jax.debug.print("{}", x.sum()) or stack(p, "first", x),
+    "rewritten": remat_blocks(lambda p, x: stack(p, "first", x)),
     "also outside": lambda p, x: stack(p, "first", x) @ p["first"][0],
 }
 EXACT, INT8 = mean_gradients("data"), mean_gradients("data", error_feedback(int8(block=32)))
@@ -176,6 +179,8 @@ def compare_with_after(model, tx=ADAMW, exchange=EXACT, num_layers=3, **options)
         slow("no gradient", {}),
         slow("in a loop", {}),
         slow("twice", {}),
+        slow("rewritten", {}),
+        slow("one stack", {"tx": optax.chain(mean_gradients("data"), ADAMW)}),
         slow("also outside", {}),
         slow("one stack", {"num_layers": 1}),
         slow("one stack", {"workers": 1, "exchange": INT8}),
@@ -206,9 +211,12 @@ def test_layers_of_whole_blocks_are_rounded_as_after_the_pass():
 
 
 @pytest.mark.slow
-def test_a_scan_in_a_shard_map_is_exchanged_after_the_pass():
+@pytest.mark.parametrize(
+    ("model", "options"), [("one stack", {"mapping": "shard_map"}), ("printing", {})]
+)
+def test_an_exchange_after_the_pass_warns(model, options):
     with pytest.warns(UserWarning, match="after the backward pass"):
-        compare_with_after("one stack", mapping="shard_map")
+        compare_with_after(model, **options)
 
 
 @pytest.mark.slow
