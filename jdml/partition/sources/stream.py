@@ -72,7 +72,6 @@ class Stream(abc.ABC):
       labels: ``[num_rows]``.
       starts: int64 ``[num_chunks + 1]``: the first row of each chunk, then the number of rows.
       most_entries: Largest number of entries in a chunk, if rows are sparse.
-      most_row_entries: Largest number of entries in a row, if rows are sparse.
     """
 
     name: str
@@ -82,7 +81,6 @@ class Stream(abc.ABC):
     labels: npt.NDArray[Any]
     starts: npt.NDArray[np.int64]
     most_entries: int = 0
-    most_row_entries: int = 0
 
     @property
     def num_chunks(self) -> int:
@@ -152,7 +150,6 @@ class ArrayStream(Stream):
         self.starts = _compute_chunk_starts(self.shape[0], chunk_rows, per_row, CHUNK_BYTES)
         if self.sparse:
             self.most_entries = int(np.diff(self._rows.indptr[self.starts]).max())
-            self.most_row_entries = int(np.diff(self._rows.indptr).max())
 
     def rows(self, number: int) -> Any:
         return self._rows[self.starts[number] : self.starts[number + 1]]
@@ -234,7 +231,6 @@ class LibsvmStream(Stream):
                 f"{path} is compressed and cannot be streamed; unpack it, or use read_libsvm."
             )
         summary = libsvm.scan_libsvm(path)
-        self.most_row_entries = summary.max_row_nonzeros
         self._based = summary.based(path, zero_based, num_features)
         needed = summary.num_features(path, zero_based)
         self.shape = summary.num_rows, libsvm.resolve_num_features(path, num_features, needed)
