@@ -156,7 +156,7 @@ FAULTS = {
         "harms 2 of 2",
     ),
     "examples": (
-        (planned_gradient, "run_loss_passes", on_half_the_batch),
+        (planned_gradient, "apply_all_passes", on_half_the_batch),
         {"codec": int8()},
         "2 of 2 gradients differ",
     ),

@@ -135,6 +135,10 @@ def changing_results(change):
     return changing_loss(wrong)
 
 
+def round_down(x):
+    return x if jnp.issubdtype(x.dtype, jax.dtypes.prng_key) else jnp.floor(x)
+
+
 def steeper(x):
     return 1.01 * x - jax.lax.stop_gradient(0.01 * x)
 
@@ -155,17 +159,11 @@ FAULTS = {
         {"the metric drawn"},
     ),
     "rounded state": (
-        (
-            ModelLoss,
-            "_cast_to_stored_dtypes",
-            lambda _, x: jax.tree.map(
-                lambda y: y if jnp.issubdtype(y.dtype, jax.dtypes.prng_key) else jnp.floor(y), x
-            ),
-        ),
+        changing_results(lambda x, m, new, _: (x, m, jax.tree.map(round_down, new))),
         {"the state layers/0/size"},
     ),
     "write": (
-        ("jdml.train.task.loss.with_writes", lambda m, *_: m),
+        ("jdml.train.task.pure_loss.with_writes", lambda m, *_: m),
         {"the update of layers/0/teacher"},
     ),
     "decay": (
