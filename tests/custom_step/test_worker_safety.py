@@ -361,13 +361,38 @@ def test_a_shared_loss_returns_each_workers_rows_and_sums(size):
     close(diagonal.ravel(), np.diag(x @ W @ x.T))
 
 
-def test_a_shared_loss_runs_a_callback_on_the_whole_batch():
+def test_a_callback_sees_the_whole_batch_in_the_loss_and_is_refused_before_it():
+    def center(x):
+        return jax.pure_callback(lambda x: x - x.mean(0), jax.ShapeDtypeStruct(x.shape, x.dtype), x)
+
     def loss_fn(w, x):
-        center = functools.partial(jax.pure_callback, lambda x: x - x.mean(0))
-        return mean_loss(w, center(jax.ShapeDtypeStruct(x.shape, x.dtype), x))
+        return mean_loss(w, center(x))
 
     weights = run(MEAN, make_step(MEAN, loss_fn=loss_fn), [X])
     np.testing.assert_allclose(weights[0], W - 0.1 * jax.grad(loss_fn)(W, X), atol=1e-6)
+    with pytest.raises(ValueError, match=r"may mix the samples.* Call it inside the loss"):
+        plan(MEAN, make_prepared_step(center), sample_dims={"x": 0})
+
+
+@pytest.mark.parametrize("shape", [(), (6,)])
+def test_a_model_without_matmuls_gets_the_whole_batchs_gradient_or_an_error(shape):
+    def loss_fn(w, x):
+        return (w * (x - x.mean(0)) ** 2).mean()
+
+    def train(library):
+        step = jit(make_step(MEAN, loss_fn=loss_fn, library=library), DATA, sample_dims={"x": 0})
+        return step(*step.init(lambda: (w := jnp.ones(shape), MEAN.init(w)), X), X)[0]
+
+    expected = 1 - 0.1 * jax.grad(loss_fn)(jnp.ones(shape), X)
+    np.testing.assert_allclose(np.asarray(train(jdml))[0], expected, atol=1e-6)
+    with pytest.raises(ValueError, match="uses a statistic of the batch"):
+        train(jax)
+
+
+def test_a_step_that_only_returns_gradients_shares_its_loss():
+    step = jit(lambda w, x: pmean(jdml.grad(centered)(w, x)), DATA)
+    gradients = np.asarray(step(step.init(lambda: W, X), X))
+    np.testing.assert_allclose(gradients[0], jax.grad(centered)(W, X), atol=1e-6)
 
 
 def test_a_method_that_exchanges_weights_asks_for_a_loss_per_worker():

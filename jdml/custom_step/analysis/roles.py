@@ -195,7 +195,9 @@ class StepAnalysis:
     @functools.cached_property
     def plain_gradient_lines(self) -> list[str]:
         """The source lines that differentiate a model with ``jax.grad``, not ``jdml.grad``."""
-        backward = filter(is_in_backward_pass, self.outer_contractions)
+        backward = list(filter(is_in_backward_pass, self.outer_contractions))
+        if self.step.options.workers and not (backward or self.calls):  # a model without matmuls
+            backward = list(filter(is_in_backward_pass, self.graph.nodes))
         return list(dict.fromkeys(map(_locate_differentiation, backward)))
 
     @property

@@ -66,7 +66,10 @@ def check_workers(step: WorkerAnalysis) -> LossSharing | None:
     is_sharing = isinstance(flat_step, FlatWorkerStep) and flat_step.sharing
     if is_sharing or options.has_separate_losses:  # The latter is loss_per_part=True.
         return None
-    if has_local_models or not _is_lockstep(_get_trained_weight_labels(step, variation)):
+    weight_labels = _get_trained_weight_labels(step, variation)
+    # Without labels, the weights are scalars, or another step updates them.
+    has_one_model = _is_lockstep(weight_labels) if weight_labels else not options.separate_models
+    if has_local_models or not (step.analysis.is_training and has_one_model):
         # A loss per worker is intended, but a GNN's graph still cannot be cut into parts.
         check_no_split_graph(step.signature)
         return None

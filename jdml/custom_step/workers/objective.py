@@ -80,6 +80,8 @@ def find_losses_to_share(signature: ProgramSignature) -> dict[int, SharedLoss]:
     """
     proof = _StepProof(signature)
     as_written = proof.run()
+    if proof.outer_callback:
+        _refuse(signature, proof.outer_callback, "Call it inside the loss.")
     if as_written is None:
         return {}
     with_sharing = proof.run(shares_losses=True)
@@ -124,6 +126,7 @@ class _StepProof(PartsProof):
 
     Attributes:
       loss_obstacles: Those of the gradient calls in the last run.
+      outer_callback: A callback that prepares the examples of a gradient call.
       shared: The losses that the last run has taken to be shared.
     """
 
@@ -133,6 +136,7 @@ class _StepProof(PartsProof):
         self._analysis = analysis = signature.layout.analysis
         self._shares_losses = False
         self.loss_obstacles: list[Obstacle] = []
+        self.outer_callback: Obstacle | None = None
         self.shared: dict[int, SharedLoss] = {}
         types = analysis.trace.jaxpr.in_avals
         sizes = {index: types[index].shape[dim] for index, dim in analysis.batch_dims.items()}
@@ -167,7 +171,8 @@ class _StepProof(PartsProof):
             results = self.relate(*self._traces, self._arguments)
         obstacle = select_gravest(self.loss_obstacles)
         if self.shared or obstacle or analysis.plain_gradient_lines:
-            trained = (analysis.params or analysis.weights) & analysis.successors.keys()
+            state = analysis.successors.keys()  # Without matmuls, a model shows no weights.
+            trained = (analysis.params or analysis.weights or state) & state
             weights = [results[analysis.successors[index]] for index in sorted(trained)]
             # Otherwise the gradients are for another step.
             if inherit(weights).labels & (_FROM_CALL | _FROM_PLAIN_GRAD):
@@ -213,6 +218,8 @@ class _StepProof(PartsProof):
             if position in site.weights:  # An earlier update is not part of this loss.
                 arguments.append(Relation(labels=FROM_WEIGHTS))
             elif operand.obstacle and not operand.obstacle.is_certain:  # such as a shuffle
+                if get_primitive_name(operand.obstacle.path[-1]) == "pure_callback":
+                    self.outer_callback = operand.obstacle
                 arguments.append(operand.replace(obstacle=None))
             else:
                 arguments.append(operand)

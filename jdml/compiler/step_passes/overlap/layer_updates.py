@@ -57,8 +57,8 @@ def with_layer_updates(step: Callable[..., Any]) -> Callable[..., Any]:
         if program.effects or not any(find_layer_scan(equations, x) for x in exchanges):
             warn_once_per_job(
                 "make_step(in_backward=...): the gradients are exchanged after the backward pass, "
-                "because the step prints, or its scan over layers is inside another loop or a "
-                "shard_map. Change that, and leave out mapping=.",
+                "because the step prints, or its scan over layers is split by partial remat or is "
+                "inside a loop or shard_map. Change that, and leave out mapping=.",
                 PerformanceWarning,
             )
             return traced.rebuild(evaluate(traced.jaxpr, traced.inputs))
