@@ -81,5 +81,5 @@ def test_sorted_experts_keep_the_native_ragged_dot(axis, exchanges, monkeypatch)
     # and two matmuls; sharded experts recompute two matmuls.
     found = kernels(lowered)
     assert (found["ragged_dot"], found["ragged_all_to_all"]) == (9 if exchanges else 7, exchanges)
-    monkeypatch.setattr("jdml.step.explain._describe_traffic", lambda step: [])  # it compiles
+    monkeypatch.setattr("jdml.step.explain._compile", lambda *_: (None, []))  # needs a real TPU
     assert not any("sorts the global batch" in line for line in trainer.explain().lines)
