@@ -34,7 +34,7 @@ class StepConfig(GradientConfig):
       rules_version: The version that a ``Trainer``'s checkpoints record; None for ``make_step``.
       is_optimized: Whether the step may have jdml's kernels.
       reported_gradients: The gradients to return among the metrics; see ``diagnostics.py``.
-      warns_of_unused_axes: False for a mesh that jdml has chosen.
+      warns_of_unused_axes: False for a mesh that jdml has chosen, or a batch unlike the example.
     """
 
     tx: optax.GradientTransformation

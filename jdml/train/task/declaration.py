@@ -156,7 +156,7 @@ def make_config(task: Task, plan: StepPlan) -> StepConfig:
         diagnostics=True,
         rules_version=RULES_VERSION,
         warns_of_uneven_batch=task.is_for_example,
-        warns_of_unused_axes=plan.mesh.chosen_by != "jdml",
+        warns_of_unused_axes=task.is_for_example and plan.mesh.chosen_by != "jdml",
         frozen=options.frozen,
         privacy=options.privacy,
         zero=options.zero if batch_axes else 0,
