@@ -43,6 +43,12 @@ from jdml.tracing.interpret import (
 )
 from jdml.tracing.walk import get_scan_counts, get_shape
 
+_AFTER_THE_PASS = (
+    "make_step(in_backward=...): the gradients are exchanged after the backward pass, because the "
+    "step prints, or its scan over layers is split by partial remat or is inside a loop or "
+    "shard_map. Change that, and leave out mapping=."
+)
+
 
 def with_layer_updates(step: Callable[..., Any]) -> Callable[..., Any]:
     """Rewrites a function ``(state, *others) -> (new state, metrics)``."""
@@ -55,12 +61,9 @@ def with_layer_updates(step: Callable[..., Any]) -> Callable[..., Any]:
         old_values = {new: old for new, old in pairs if isinstance(new, Var)}
         equations, exchanges = split_off_exchanges(program)
         if program.effects or not any(find_layer_scan(equations, x) for x in exchanges):
-            warn_once_per_job(
-                "make_step(in_backward=...): the gradients are exchanged after the backward pass, "
-                "because the step prints, or its scan over layers is split by partial remat or is "
-                "inside a loop or shard_map. Change that, and leave out mapping=.",
-                PerformanceWarning,
-            )
+            lengths = {get_shape(x)[dim] for stacks in exchanges for x, dim in stacks.items()}
+            if lengths != {1}:  # A single layer has no other to overlap with.
+                warn_once_per_job(_AFTER_THE_PASS, PerformanceWarning)
             return traced.rebuild(evaluate(traced.jaxpr, traced.inputs))
         for exchanged in exchanges:
             equations = _fuse(equations, exchanged, old_values, program.outputs)
