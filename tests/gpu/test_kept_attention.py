@@ -47,6 +47,5 @@ def test_the_layers_keep_attention_as_far_as_it_fits(lower, memory, extra_runs):
         compiler_options=FAST_COMPILE_OPTIONS,
         console=Console(quiet=True),
     ).compile()
-    kernels = estimate_step_time(compiled).kernels
-    assert sum(x.runs for x in kernels if x.kind == "attention forward") - LAYERS in extra_runs
+    assert estimate_step_time(compiled).attention_forward_runs - LAYERS in extra_runs
     assert peak_bytes(compiled) <= memory

@@ -53,7 +53,7 @@ def test_attention_counts_the_scores_that_its_mask_leaves(mask, visible):
     time = estimate_gradient(attend, (2, 1024, 8, 64), (2, 1024, 2, 64), (2, 1024, 2, 64))
     # Two matmuls forward and four backward. The estimate counts only half of the diagonal.
     assert time.model_flops == pytest.approx(6 * 2 * 2 * 8 * visible * 64, rel=1e-3)
-    assert sum(x.runs for x in time.kernels if x.kind == "attention forward") == 1
+    assert time.attention_forward_runs == 1
 
 
 def test_explain_names_unfused_attention():

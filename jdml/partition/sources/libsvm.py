@@ -48,7 +48,6 @@ class LibsvmSummary:
     Attributes:
       num_rows: Number of rows.
       num_nonzeros: Number of entries.
-      max_row_nonzeros: Largest number of entries in a row.
       min_index, max_index: Smallest and largest index as written in the file; 0 and -1 if the file
         has no entries.
       offsets: Byte offset of each block of about ``PARSED_AT_ONCE`` bytes, then the file's size.
@@ -60,7 +59,6 @@ class LibsvmSummary:
 
     num_rows: int
     num_nonzeros: int
-    max_row_nonzeros: int
     min_index: int
     max_index: int
     offsets: tuple[int, ...]
@@ -139,18 +137,15 @@ def scan_libsvm(path: str | os.PathLike[str]) -> LibsvmSummary:
       ValueError: a line is invalid (the message has its number), or the file has no rows.
     """
     blocks = []
-    max_row_size = 0
     smallest, largest = 2**62, -1  # Sentinels, until the first feature index is seen.
     for offset, end, line, parsed in _parse_blocks(path):
         blocks.append((offset, end, line, len(parsed.indices), parsed.labels))
-        max_row_size = int(np.max(parsed.row_sizes, initial=max_row_size))
         smallest = int(np.min(parsed.indices, initial=smallest))
         largest = int(np.max(parsed.indices, initial=largest))
     offsets, ends, lines, nonzeros, labels = zip(*blocks, strict=True)
     return LibsvmSummary(
         num_rows=sum(map(len, labels)),
         num_nonzeros=sum(nonzeros),
-        max_row_nonzeros=max_row_size,
         min_index=smallest if largest >= 0 else 0,
         max_index=largest,
         offsets=(*offsets, ends[-1]),

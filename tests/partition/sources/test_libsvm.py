@@ -184,7 +184,6 @@ def test_pieces_are_the_rows(file, monkeypatch):
     whole = read_libsvm(file, zero_based=False)
     found = scan_libsvm(file)
     assert (found.num_rows, found.num_nonzeros) == (700, whole.rows.nnz)
-    assert found.max_row_nonzeros == np.diff(whole.rows.indptr).max()
     assert found.num_features(file, False) == whole.rows.shape[1]
     pieces = [
         libsvm.read_block(file, start, end, line, num_features=90, zero_based=False)

@@ -183,6 +183,11 @@ class StepTime:
         return sum(x.runs * x.bytes_between_nodes for x in self.communication)
 
     @property
+    def attention_forward_runs(self) -> float:
+        """The number of runs of fused attention's forward kernel."""
+        return sum(kernel.runs for kernel in self.kernels if kernel.kind == "attention forward")
+
+    @property
     def waits(self) -> dict[str, float]:
         """The seconds of waiting for each collective, the longest first; equal ones are summed."""
         totals: dict[str, float] = collections.defaultdict(float)
