@@ -1,10 +1,18 @@
-"""Automatic choice of the penalty ρ for ``consensus_admm`` when no ``rho`` is given.
+"""Chooses the penalty ρ and the over-relaxation of ``consensus_admm`` when no ``rho`` is given.
 
-In each round of consensus ADMM, every worker takes H steps of an inner optimizer, with a quadratic
-penalty on its distance from the shared consensus model. At an effective learning rate η, the
-penalty removes a fraction of about ``ρ H η`` of that distance. This module chooses ρ so that the
-fraction equals :data:`PULL` for the largest η seen so far. ρ therefore stays finite when the
-learning rate decays to 0, and a schedule can safely restart.
+In each round, every worker takes H steps of an inner optimizer from the consensus model. At an
+effective learning rate η, these steps stay as close to their start as a penalty of ``1 / (H η)``
+would keep them. A further penalty would only slow the workers' common progress. The local problem
+therefore gets just the part of ρ that exceeds ``1 / (H η)``, as in linearized ADMM.
+
+ρ is also the step size of the dual variable, which cancels a fraction ``ρ H η`` of a worker's drift
+in each round. This fraction is set for the largest η seen so far. ρ therefore stays finite when the
+learning rate decays to 0, and a schedule can safely restart. The fraction is:
+
+- :data:`PULL` if the workers differ only by noise, which a larger fraction would amplify;
+- 1 if their data differ, which shows in duals that are far larger than noise would make them;
+- doubled further, up to about H / 4, while the workers stay apart and the consensus hardly moves.
+  This happens if a round nearly solves the local problems.
 
 η is measured in the last step of each round, as the norm of the inner optimizer's updates divided
 by the norm of its input gradients. This accounts for schedules, clipping and Adam's normalization.
@@ -16,19 +24,24 @@ the penalty. In that case the updates are also poorly aligned with the latest gr
 by the squared cosine of their angle corrects the ratio. For pure noise and a momentum of 0.9, this
 raises it from 2.3 to about 10 times the learning rate, which is the true value.
 
-If a round nearly solves the local problems, this ρ is too small: the workers stay apart while the
-consensus model hardly moves. As in residual balancing, ρ then doubles, up to H times its base
-value. Mini-batch noise moves both the workers and the consensus model, so it does not trigger this.
+The consensus is over-relaxed while the workers move together, and it does not oscillate.
 """
 
-import math
 from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
 
+from jdml.aggregate.admm_residuals import RoundSums
+
 PULL = 1 / 4
-"""Target for ``ρ H η``. Larger values slow neural networks, smaller ones convex problems."""
+"""The smallest value of ``ρ H η``."""
+
+DRIFT = 5.0
+"""The data differ if ``ρ H η |u|²`` exceeds the spread by this factor; noise gives 1/2."""
+
+MOST_RELAXATION = 0.3
+"""The over-relaxation is at most 1 plus this."""
 
 MOST_CORRECTION = 5.0
 """Limits the correction for momentum, because the cosine passes 0 when the parameters overshoot."""
@@ -47,16 +60,24 @@ class ChosenPenaltyState(NamedTuple):
       sizes: f32 ``[3]``, the sums of :func:`rate_terms` over all workers, accumulated over the
         rounds with exponential decay.
       factor: f32, a power of 2: the ratio of ρ to the base value derived from the learning rate.
+      extra_relaxation: f32, the over-relaxation minus 1.
+      shift: f32, the last ``RoundSums.shift``.
     """
 
     sizes: jax.Array
     factor: jax.Array
+    extra_relaxation: jax.Array
+    shift: jax.Array
+
+    @property
+    def explicit_share(self) -> jax.Array:
+        """The part of ρ that the local problem gets as a penalty."""
+        return jnp.maximum(1 - 1 / (PULL * self.factor), 0)
 
 
 def init_penalty() -> ChosenPenaltyState:
     """The state before the first measurement."""
-    one = jnp.ones((), jnp.float32)
-    return ChosenPenaltyState(jnp.zeros(3, jnp.float32), one)
+    return ChosenPenaltyState(jnp.zeros(3, jnp.float32), *map(jnp.float32, (1, 0, 0)))
 
 
 def rate_terms(update: jax.Array, gradient: jax.Array) -> tuple[jax.Array, ...]:
@@ -74,18 +95,11 @@ def rate_terms(update: jax.Array, gradient: jax.Array) -> tuple[jax.Array, ...]:
     return jnp.abs(update), jnp.abs(descent), descent
 
 
-def spread_term(x: jax.Array, z: jax.Array, z_old: jax.Array) -> jax.Array:
-    """The elements of ``|x - z|²``, for a worker's parameter x and the new and old consensus."""
-    # Where a constraint holds z in place, even noise would seem to keep the workers apart.
-    return jnp.square(jnp.where(z == z_old, 0, x - z).astype(jnp.float32))
-
-
 def choose_penalty(
     state: ChosenPenaltyState,
     rho: jax.Array,
     rate_sums: jax.Array,
-    spread: jax.Array,
-    moved: jax.Array,
+    totals: RoundSums,
     every: int,
     num_workers: int,
 ) -> tuple[jax.Array, ChosenPenaltyState]:
@@ -95,14 +109,12 @@ def choose_penalty(
       state: The state after the previous round.
       rho: The current penalty; 0 until the inner optimizer has made a nonzero update.
       rate_sums: f32 ``[3]``, the sums of :func:`rate_terms` over all parameters and workers.
-      spread: The same sum of :func:`spread_term`.
-      moved: ``√K |z - z_old|``.
+      totals: The sums of the round before, over all workers.
       every: H, the number of steps per round.
       num_workers: K, the number of workers.
     """
     # A step that the inner optimizer has skipped can have gradients that are not finite.
-    is_finite = jnp.isfinite(rate_sums).all() & jnp.isfinite(spread)
-    rate_sums, spread = jnp.where(is_finite, rate_sums, 0), jnp.where(is_finite, spread, 0)
+    rate_sums = jnp.where(jnp.isfinite(rate_sums).all(), rate_sums, 0)
     # With momentum a single gradient can be near 0 while the update is not. The sums therefore
     # remember about ten steps, and at least two rounds.
     sizes = max(0.5, 0.9**every) * state.sizes + rate_sums
@@ -116,10 +128,15 @@ def choose_penalty(
     # Keep the smallest estimate so far, which belongs to the largest η.
     base = jnp.where(is_known & ((old_base == 0) | (estimate < old_base)), estimate, old_base)
 
-    # Under independent noise, the distance of the workers from their mean is about √K times the
-    # movement of the mean.
-    apart, limit = jnp.sqrt(spread), APART * math.sqrt(num_workers) * moved
-    change = jnp.where(apart > limit, 2.0, jnp.where(apart <= limit / 2, 0.5, 1.0))
-    # The upper limit is the largest power of 2 that is at most H.
-    factor = jnp.clip(state.factor * change, 1, 2 ** (every.bit_length() - 1))
-    return factor * base, ChosenPenaltyState(sizes, factor)
+    # Under independent noise, the spread is about K - 1 times the movement of the mean.
+    limit = APART**2 * num_workers * totals.moved
+    change = jnp.where(totals.spread > limit, 2.0, jnp.where(totals.spread <= limit / 4, 0.5, 1.0))
+    has_drift = PULL * state.factor * totals.dual > DRIFT * totals.spread
+    largest_power_of_2 = 2 ** (every.bit_length() - 1)
+    factor = jnp.minimum(state.factor * change, largest_power_of_2)
+    factor = jnp.maximum(factor, jnp.where(has_drift, 1 / PULL, 1))
+
+    noise_share = totals.spread / ((num_workers - 1) * totals.moved)
+    may_relax = (noise_share < 1 / 2) & (totals.shift * state.shift > 0) & (factor == 1)
+    extra_relaxation = jnp.where(may_relax, MOST_RELAXATION * (1 - 2 * noise_share), 0)
+    return factor * base, ChosenPenaltyState(sizes, factor, extra_relaxation, totals.shift)

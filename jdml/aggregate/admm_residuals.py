@@ -5,19 +5,23 @@ The primal residual has the unit of the parameters, and the dual residual that o
 Their ratio would therefore depend on the units of the data. To avoid this, each residual is divided
 by the norm of its iterates, as in the stopping criterion.
 
+The residuals depend on the new consensus, so they cannot be part of the exchange that computes it.
+Each worker keeps its sums, and sends them with the next exchange. Only ``adaptive=True`` needs them
+at once, and pays for a second all-reduce.
+
 References: Boyd et al., "Distributed Optimization and Statistical Learning via the Alternating
 Direction Method of Multipliers", 2011, sections 3.3.1 and 3.4.1; Wohlberg, "ADMM Penalty Parameter
 Selection by Residual Balancing", 2017.
 """
 
 import math
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
 
 from jdml._typing import PyTree
 from jdml.aggregate.sums import sum_terms
-from jdml.communicate.transport import Axis
 
 RATIO = 10.0
 """The penalty changes if one relative residual is more than this many times the other one."""
@@ -32,47 +36,66 @@ METRICS = (
 )
 
 
-def residual_terms(x: jax.Array, z: jax.Array, dual: jax.Array) -> tuple[jax.Array, ...]:
-    """The elements of one worker's ``|x - z|²``, ``|x|²`` and ``|u|²``, for one leaf."""
-    return _square_distance(x, z), _square_distance(x), _square_distance(dual)
+class RoundSums(NamedTuple):
+    """Sums over all elements after a round, of one worker or of all workers.
+
+    Attributes:
+      count: The number of workers that have ended a round.
+      primal: ``|x - z|²``.
+      x: ``|x|²``.
+      dual: ``|u|²``.
+      z: ``|z|²``.
+      moved: ``|z - z_old|²``.
+      spread: ``|x - z|²``, without the elements of z that have not moved. Where a constraint holds
+        z in place, even noise would seem to keep the workers apart.
+      shift: The sum of ``z - z_old``. Its sign alternates if z oscillates.
+    """
+
+    count: jax.Array
+    primal: jax.Array
+    x: jax.Array
+    dual: jax.Array
+    z: jax.Array
+    moved: jax.Array
+    spread: jax.Array
+    shift: jax.Array
+
+
+def sum_round(x: PyTree, z: PyTree, dual: PyTree, z_old: PyTree) -> jax.Array:
+    """Returns one worker's :class:`RoundSums`, as an f32 vector."""
+    sums = sum_terms(_round_terms, len(RoundSums._fields) - 1, x, z, dual, z_old)
+    return jnp.append(jnp.float32(1), sums)
+
+
+def _round_terms(
+    x: jax.Array, z: jax.Array, dual: jax.Array, z_old: jax.Array
+) -> tuple[jax.Array, ...]:
+    primal = _square_distance(x, z)
+    norms = map(_square_distance, (x, dual, z))
+    spread = jnp.where(z == z_old, 0, primal)
+    return primal, *norms, _square_distance(z, z_old), spread, z - z_old
 
 
 def compute_residuals(
-    totals: jax.Array,
-    z: PyTree,
-    z_old: PyTree,
-    rho: jax.Array,
-    axis: Axis,
-    absolute: float,
-    relative: float,
-) -> tuple[dict[str, jax.Array], tuple[jax.Array, ...]]:
+    totals: RoundSums, rho: jax.Array, num_elements: int, absolute: float, relative: float
+) -> dict[str, jax.Array]:
     """Residual norms over all workers, and their tolerances (section 3.3.1 of the reference).
 
-    ``totals`` are the sums over the workers of ``residual_terms``.
-
-    Returns:
-      The metrics, and the arguments of ``penalty_factor``.
+    ``num_elements`` counts the parameters of all workers.
     """
-    num_workers = jax.lax.axis_size(axis)
-    primal, norm_x, norm_u = jnp.sqrt(totals)
-    root_k = math.sqrt(num_workers)
-    of_z = sum_terms(lambda z, old: (_square_distance(z, old), _square_distance(z)), 2, z, z_old)
-    distance, norm_z = root_k * jnp.sqrt(of_z)
-    dual_residual = rho * distance
-    norm = jnp.maximum(norm_x, norm_z)
-    size = sum(leaf.size for leaf in jax.tree.leaves(z))
-    floor = math.sqrt(num_workers * size) * absolute
-    primal_tolerance = floor + relative * norm
-    dual_tolerance = floor + relative * rho * norm_u
-    converged = (primal <= primal_tolerance) & (dual_residual <= dual_tolerance)
-    metrics = {
+    primal = jnp.sqrt(totals.primal)
+    dual = rho * jnp.sqrt(totals.moved)
+    floor = math.sqrt(num_elements) * absolute
+    primal_tolerance = floor + relative * jnp.sqrt(jnp.maximum(totals.x, totals.z))
+    dual_tolerance = floor + relative * rho * jnp.sqrt(totals.dual)
+    converged = (totals.count > 0) & (primal <= primal_tolerance) & (dual <= dual_tolerance)
+    return {
         "admm_primal": primal,
         "admm_primal_tolerance": primal_tolerance,
-        "admm_dual": dual_residual,
+        "admm_dual": dual,
         "admm_dual_tolerance": dual_tolerance,
         "admm_converged": converged.astype(jnp.float32),
     }
-    return metrics, (primal, distance, norm, norm_u)
 
 
 def _square_distance(a: jax.Array, b: jax.Array | float = 0.0) -> jax.Array:

@@ -28,9 +28,11 @@ class ConsensusADMMState(NamedTuple):
       rho: f32, the current penalty, the same on every worker; an automatic penalty is 0 until its
         first estimate.
       residual: State of the exchange, such as the compression error; ``()`` if there is none.
-      metrics: f32 scalars of the last round: the residuals ``admm_primal`` and ``admm_dual``, their
-        tolerances, ``admm_rho``, and ``admm_converged`` (1 if both residuals are within their
-        tolerances); also whether the last step ended a round.
+      metrics: f32 scalars: the residuals ``admm_primal`` and ``admm_dual``, their tolerances, and
+        ``admm_converged`` (1 if both residuals are within their tolerances). They describe the
+        round before the last one; with ``adaptive``, the last one. Also ``admm_rho``, and whether
+        the last step ended a round.
+      round_sums: f32, per worker: its part of the last round's residuals, which it has yet to send.
       chosen: State of the automatic penalty; ``None`` if ``rho`` is given.
     """
 
@@ -41,6 +43,7 @@ class ConsensusADMMState(NamedTuple):
     rho: jax.Array
     residual: PyTree
     metrics: dict[str, jax.Array]
+    round_sums: jax.Array
     chosen: ChosenPenaltyState | None = None
 
 

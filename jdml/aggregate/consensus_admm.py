@@ -6,6 +6,7 @@ Without ``rho`` the penalty ρ follows from the inner optimizer's learning rate;
 :mod:`jdml.aggregate.admm_monitor`.
 """
 
+import dataclasses
 import functools
 import math
 from collections.abc import Callable
@@ -19,8 +20,14 @@ from jdml._checks import check_number, refuse
 from jdml._typing import PyTree
 from jdml.aggregate.admm_inner import find_frozen, is_memory_bound
 from jdml.aggregate.admm_monitor import AdmmDescription
-from jdml.aggregate.admm_penalty import choose_penalty, init_penalty, rate_terms, spread_term
-from jdml.aggregate.admm_residuals import METRICS, compute_residuals, penalty_factor, residual_terms
+from jdml.aggregate.admm_penalty import choose_penalty, init_penalty, rate_terms
+from jdml.aggregate.admm_residuals import (
+    METRICS,
+    RoundSums,
+    compute_residuals,
+    penalty_factor,
+    sum_round,
+)
 from jdml.aggregate.admm_stability import GivenPenalty
 from jdml.aggregate.admm_state import ConsensusADMMState, resume_admm
 from jdml.aggregate.description import described
@@ -32,7 +39,7 @@ from jdml.aggregate.proximal import (
     prox_l2,
     prox_non_negative,
 )
-from jdml.aggregate.sums import sum_over_workers, sum_terms
+from jdml.aggregate.sums import sum_terms
 from jdml.aggregate.transformation import check_real, transformation, updates_to
 from jdml.communicate import Wire, exchange_mean, init_exchange
 from jdml.communicate.branch import choose, first_branch
@@ -40,7 +47,8 @@ from jdml.communicate.collectives.all_reduce import Axis, check_exchange
 from jdml.communicate.compression import Compression
 from jdml.communicate.exchange import has_masks
 from jdml.communicate.frequency import check_every
-from jdml.communicate.wire import note_new_params
+from jdml.communicate.piggybacked_metrics import PiggybackedMetrics
+from jdml.communicate.wire import claim_equal, mark_varying, note_new_params
 from jdml.sharding.trees.momentum import has_momentum
 from jdml.sharding.user_mesh.methods import accepts_user_axis
 
@@ -85,7 +93,7 @@ def consensus_admm(
     every: int = 1,
     prox: Proximal | None = None,
     *,
-    over_relaxation: float = 1.0,
+    over_relaxation: float | None = None,
     adaptive: bool = False,
     restart_inner: bool = False,
     absolute_tolerance: float = 1e-4,
@@ -111,18 +119,17 @@ def consensus_admm(
       inner: Optax optimizer for the local problem.
       axis: The worker axis. ``update`` runs inside a ``shard_map`` in which it is manual.
       rho: Penalty > 0. With a large penalty the workers agree early; with a small one they first
-        fit their own data. By default it is ``1 / (4 every rate)``, for the largest effective
-        learning rate measured for ``inner`` so far, and 0 in the first round; the metric
-        ``admm_rho`` has its value. That suits SGD, Adam and similar optimizers. With ``adaptive``,
-        ``restart_inner`` or ``from_consensus=False``, which are for an ``inner`` that solves the
-        local problem, the default is 1.
+        fit their own data. By default it is chosen from the measured learning rate of ``inner``
+        and from the workers' drift, and is 0 in the first round; the metric ``admm_rho`` has its
+        value. The local steps then count as a part of the penalty. That suits SGD, Adam and similar
+        optimizers. With ``adaptive``, ``restart_inner`` or ``from_consensus=False``, which are for
+        an ``inner`` that solves the local problem, the default is 1.
       every: Number >= 1 of inner steps in a round. More steps solve the local problem more
         accurately.
       prox: Proximal operator of g (``prox_l1(...)``, ``prox_l2(...)``, …); ``None``: g = 0. It
         does not change the weights that ``inner`` freezes.
-      over_relaxation: a, in (0, 2); 1.5 to 1.8 often saves rounds on convex problems. For
-        networks, 1.3 helps if the task has no noise. It does not affect the default of
-        ``rho``.
+      over_relaxation: a, in (0, 2); 1.5 to 1.8 often saves rounds on convex problems. By default
+        it is chosen between 1 and 1.3 if ``rho`` is chosen, and is 1 otherwise.
       adaptive: Whether to adapt rho. It doubles if the primal residual is over 10 times the dual
         one, and halves in the opposite case, until both are within their tolerances. The residuals
         are relative to the norms of the iterates, so the units of data and loss do not matter.
@@ -156,7 +163,8 @@ def consensus_admm(
     if rho is not None:
         check_number("consensus_admm", "rho", rho, above=0)
     hint = "1 is plain ADMM, 1.5 to 1.8 is usual"
-    check_number("consensus_admm", "over_relaxation", over_relaxation, above=0, below=2, hint=hint)
+    relaxation = 1.0 if over_relaxation is None else over_relaxation
+    check_number("consensus_admm", "over_relaxation", relaxation, above=0, below=2, hint=hint)
     check_number("consensus_admm", "absolute_tolerance", absolute_tolerance, most=math.inf)
     check_number("consensus_admm", "relative_tolerance", relative_tolerance, most=math.inf)
     check_exchange("consensus_admm", axis, codec, topology)
@@ -185,6 +193,7 @@ def consensus_admm(
             rho=jnp.asarray(rho or 0, jnp.float32),
             residual=init_exchange(codec, params),
             metrics=metrics | ({} if every == 1 else first_branch("consensus_admm")),
+            round_sums=jnp.zeros(len(RoundSums._fields), jnp.float32),
             chosen=init_penalty() if rho is None else None,
         )
 
@@ -199,8 +208,9 @@ def consensus_admm(
             frozen = find_frozen(inner_update, updates, state.inner, params)
 
         def take_local_step(state: ConsensusADMMState, params: PyTree) -> _LocalStep:
+            share = 1 if state.chosen is None else state.chosen.explicit_share
             gradients = jax.tree.map(
-                lambda g, x, z, u: (g + state.rho * (x - z + u)).astype(g.dtype),
+                lambda g, x, z, u: (g + state.rho * (share * (x - z) + u)).astype(g.dtype),
                 updates,
                 params,
                 state.z,
@@ -229,17 +239,16 @@ def consensus_admm(
         note_new_params(wire, moves, x)
         return moves, new
 
-    def find_distance(state: ConsensusADMMState, x: PyTree) -> tuple[PyTree, PyTree]:
-        """Returns v, and ``v + u - z``, which the workers average."""
-        relaxed = x
-        if over_relaxation != 1:
-            relaxed = jax.tree.map(functools.partial(_relax, over_relaxation), x, state.z)
-        # The distance to z decreases during training, and so does a codec's error on it. The order
-        # of the terms differs from that of the new dual; otherwise XLA would keep this sum in
-        # memory to use it again there.
-        return relaxed, jax.tree.map(
-            lambda v, u, z: (v.astype(u.dtype) - z) + u, relaxed, state.dual, state.z
-        )
+    def get_relaxation(state: ConsensusADMMState) -> float | jax.Array:
+        if over_relaxation is None and state.chosen is not None:
+            return 1 + state.chosen.extra_relaxation
+        return relaxation
+
+    def find_distance(state: ConsensusADMMState, x: PyTree) -> PyTree:
+        """Returns ``v + u - z``, which the workers average."""
+        a = get_relaxation(state)
+        # The distance to z decreases during training, and so does a codec's error on it.
+        return jax.tree.map(lambda x, u, z: a * (x.astype(u.dtype) - z) + u, x, state.dual, state.z)
 
     def move_consensus(z: PyTree, mean: PyTree, penalty: jax.Array, num_workers: int) -> PyTree:
         z = optax.apply_updates(z, mean)
@@ -250,7 +259,8 @@ def consensus_admm(
 
     def finish(state: ConsensusADMMState, x: PyTree) -> PyTree:
         old = jax.tree.map(lambda copies: copies[0], state.z)
-        mean = jax.tree.map(lambda copies: copies.mean(0), find_distance(state, x)[1])
+        distance = jax.vmap(find_distance)(state, x)
+        mean = jax.tree.map(lambda copies: copies.mean(0), distance)
         new = move_consensus(old, mean, state.rho[0], len(state.rho))
         # A weight that no worker has moved may be frozen, and then prox must not change it.
         return jax.tree.map(lambda x, old, new: jnp.where((x == old).all(), old, new), x, old, new)
@@ -258,58 +268,67 @@ def consensus_admm(
     def update_consensus(
         state: ConsensusADMMState, local: _LocalStep, frozen: PyTree, wire: Wire
     ) -> ConsensusADMMState:
-        """Ends a round: updates z, then the dual, then the residual metrics and rho."""
+        """Ends a round with one exchange: updates z, then rho, the dual and the metrics."""
         num_workers = jax.lax.axis_size(axis)
-        x = local.x
+        x, own_sums = local.x, state.round_sums
         if state.chosen is not None:
             # On GPUs, a kernel that also computed these sums could not update x in place.
             local = jax.lax.optimization_barrier(local)
             rate_sums = sum_terms(rate_terms, 3, local.moves, local.gradients)
             # This barrier frees the gradients and the updates before the exchange needs memory.
-            x, rate_sums = jax.lax.optimization_barrier((local.x, rate_sums))
-        relaxed, distance = find_distance(state, x)
+            x, own_sums = jax.lax.optimization_barrier((local.x, jnp.append(own_sums, rate_sums)))
+        cargo = PiggybackedMetrics(mark_varying(own_sums, axis), axis)
+        wire = dataclasses.replace(wire, cargo=cargo)
         mean, residual = exchange_mean(
-            distance, state.residual, axis, codec, topology, wire, is_round=every != 1
+            find_distance(state, x),
+            state.residual,
+            axis,
+            codec,
+            topology,
+            wire,
+            is_round=every != 1,
         )
+        last_sums, rate_sums = jnp.split(num_workers * cargo.means(), [len(state.round_sums)])
+        totals = RoundSums(*last_sums)
         z = move_consensus(state.z, mean, state.rho, num_workers)
         # Neither prox nor a codec's error may change what the inner optimizer freezes.
         z = jax.tree.map(lambda keep, old, new: old if keep else new, frozen, state.z, z)
-        dual = jax.tree.map(lambda u, v, z: u + v - z, state.dual, relaxed, z)
 
-        # One collective serves the residuals (the first three sums) and the choice of rho. It
-        # cannot be part of the exchange above, because the sums depend on the new z.
-        if state.chosen is None:
-            sums = sum_terms(residual_terms, 3, x, z, dual)
-        else:
-            sums = jnp.append(sum_terms(_residual_and_spread, 4, x, z, dual, state.z), rate_sums)
-        totals = sum_over_workers(sums, axis)
-        metrics, norms = compute_residuals(
-            totals[:3], z, state.z, state.rho, axis, absolute_tolerance, relative_tolerance
-        )
-        # The norms are the last readers of the old z and x. XLA overwrites these arrays only with
-        # values that depend on the norms; otherwise it copies them in every step between rounds.
-        # The condition is never true.
-        is_negative = sum(norms) < 0
-        z = jax.tree.map(lambda z: jnp.where(is_negative, 0, z), z)
         new_rho, chosen = state.rho, state.chosen
-        if adaptive:
-            # After convergence residuals may be 0, and rho would change without bound.
-            factor = jnp.where(metrics["admm_converged"] > 0, 1.0, penalty_factor(*norms))
-            new_rho = state.rho * factor
-            dual = jax.tree.map(lambda u: u / factor, dual)
+        rescale: float | jax.Array = 1
         if chosen is not None:
-            z_change = norms[1]
             new_rho, chosen = choose_penalty(
-                chosen, state.rho, totals[4:], totals[3], z_change, int(every), num_workers
+                chosen, state.rho, rate_sums, totals, int(every), num_workers
             )
             # Rescale the old dual to preserve rho * u. This round's increment uses the new rho,
             # because the old rho is far too large if the learning rate has jumped.
-            growth = jnp.where(new_rho > 0, (state.rho - new_rho) / new_rho, -1)
-            dual = jax.tree.map(lambda new, old: new + growth * old, dual, state.dual)
+            rescale = jnp.where(new_rho > 0, state.rho / new_rho, 0)
+        add_to_dual = functools.partial(_add_to_dual, rescale, get_relaxation(state))
+        dual = jax.tree.map(add_to_dual, state.dual, x, z, state.z)
+
+        round_sums = sum_round(x, z, dual, state.z)
+        # The sums are the last readers of the old z and x. XLA overwrites these arrays only with
+        # values that depend on the sums; otherwise it copies them in every step between rounds.
+        # The condition is never true.
+        is_negative = claim_equal(round_sums.max() < 0, axis)
+        z = jax.tree.map(lambda z: jnp.where(is_negative, 0, z), z)
+        if adaptive:
+            totals = RoundSums(*jax.lax.psum(round_sums, axis))
+        num_elements = num_workers * optax.tree.size(z)
+        metrics = compute_residuals(
+            totals, state.rho, num_elements, absolute_tolerance, relative_tolerance
+        )
+        if adaptive:
+            squares = totals.primal, totals.moved, jnp.maximum(totals.x, totals.z), totals.dual
+            factor = penalty_factor(*map(jnp.sqrt, squares))
+            # After convergence residuals may be 0, and rho would change without bound.
+            factor = jnp.where(metrics["admm_converged"] > 0, 1.0, factor)
+            new_rho = state.rho * factor
+            dual = jax.tree.map(lambda u: u / factor, dual)
         metrics["admm_rho"] = new_rho
         inner_state = inner.init(x) if restart_inner else local.inner_state
         return ConsensusADMMState(
-            state.steps, z, dual, inner_state, new_rho, residual, metrics, chosen
+            state.steps, z, dual, inner_state, new_rho, residual, metrics, round_sums, chosen
         )
 
     settings = {
@@ -334,7 +353,7 @@ def consensus_admm(
             inner=inner,
             rho=float(rho),
             every=int(every),
-            over_relaxation=float(over_relaxation),
+            over_relaxation=float(relaxation),
             adaptive=adaptive,
             restart_inner=restart_inner,
             from_consensus=starts_from_z(state.inner, params),
@@ -390,13 +409,15 @@ def _step(
     return choose("consensus_admm", is_due, branches)
 
 
-def _relax(factor: float, x: jax.Array, z: jax.Array) -> jax.Array:
-    """``factor x + (1 - factor) z``; rounding does not move a weight that is equal to z."""
-    return jnp.where(x == z, x, factor * x + (1 - factor) * z)
-
-
-def _residual_and_spread(
-    x: jax.Array, z: jax.Array, dual: jax.Array, z_old: jax.Array
-) -> tuple[jax.Array, ...]:
-    """The terms of the residuals and of the workers' spread, which share one pass over a leaf."""
-    return *residual_terms(x, z, dual), spread_term(x, z, z_old)
+def _add_to_dual(
+    rescale: float | jax.Array,
+    a: float | jax.Array,
+    u: jax.Array,
+    x: jax.Array,
+    z: jax.Array,
+    z_old: jax.Array,
+) -> jax.Array:
+    """Returns ``rescale u + v - z``, for ``v = a x + (1 - a) z_old``."""
+    x = x.astype(u.dtype)
+    # No term is shared with the distance that was sent, which XLA would otherwise keep in memory.
+    return rescale * u + (x - z) + (1 - a) * (z_old - x)

@@ -1,4 +1,4 @@
-"""Sums over all parameters and over the workers, for the statistics of a method."""
+"""Sums over all parameters, for the statistics of a method."""
 
 from collections.abc import Callable, Sequence
 
@@ -9,7 +9,6 @@ import numpy as np
 from jdml._typing import PyTree
 from jdml.communicate.branch import is_one_cpu_device
 from jdml.communicate.buckets import group_into_buckets
-from jdml.communicate.transport import Axis, gather_rows
 from jdml.communicate.wire import mark_varying, varying_axes
 
 _MIN_ELEMENTS = 1 << 16
@@ -76,12 +75,3 @@ def _sum_each(terms: Sequence[jax.Array]) -> jax.Array:
 def _add_pairs(a: list[jax.Array], b: list[jax.Array]) -> list[jax.Array]:
     """This is not a lambda, because the Trainer compares two traces, and thus their functions."""
     return list(map(jnp.add, a, b))
-
-
-def sum_over_workers(values: jax.Array, axis: Axis) -> jax.Array:
-    """``jax.lax.psum`` for a short vector, whose time is all latency."""
-    # Gloo's all-reduce sends two messages in sequence. Two workers get the same sum, bit for bit,
-    # from one message of the same total size.
-    if jax.lax.axis_size(axis) == 2 and is_one_cpu_device():
-        return jnp.sum(gather_rows(values[None], axis), axis=0)
-    return jax.lax.psum(values, axis)

@@ -77,10 +77,15 @@ def migrate_trainer_state(record: Record, paths: Collection[str]) -> Record:
 
 
 def _start_admm_penalty(record: Record, missing: Collection[str]) -> dict[str, float]:
-    """Up to 0.5, ADMM's default penalty was fixed. The automatic one now starts from it."""
+    """Up to 0.5, ADMM's default penalty was fixed. The automatic one now starts from it.
+
+    Up to 0.11, ADMM chose no over-relaxation, and kept no sums for the next exchange.
+    """
+    zeros = "chosen/sizes", "chosen/extra_relaxation", "chosen/shift", "round_sums"
+    start = dict.fromkeys(zeros, 0) | {"chosen/factor": 1}
     filled: dict[str, float] = {}
     for path in missing:
-        for field, value in (("chosen/sizes", 0), ("chosen/factor", 1)):
+        for field, value in start.items():
             if path.endswith(field) and path.removesuffix(field) + "rho" in record["leaves"]:
                 filled[path] = value
     return filled

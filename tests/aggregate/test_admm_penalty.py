@@ -45,15 +45,16 @@ def run(tx, steps, gradient=None, start=None):
     return jax.tree.map(lambda x: np.asarray(x)[0], states)
 
 
-def test_with_sgd_it_is_admm_with_a_quarter_of_the_inverse_of_a_round_s_rates():
+def test_with_sgd_it_is_linearized_admm():
     """Compared with NumPy, from the second round on; the first has no penalty."""
-    states = run(consensus_admm(optax.sgd(0.02), "data", every=4, prox=prox_l2(RIDGE)), 12)
+    prox = prox_l2(RIDGE)
+    states = run(consensus_admm(optax.sgd(0.02), "data", every=4, prox=prox), 12)
     z, u, rho = np.zeros(D), np.zeros((K, D)), 0.0
     for _ in range(3):
         x = np.tile(z, (K, 1))
         for _ in range(4):
             slopes = np.einsum("kni,kn->ki", X, np.einsum("kni,ki->kn", X, x) - Y) / N
-            x -= 0.02 * (slopes + rho * (x - z + u))
+            x -= 0.02 * (slopes + rho * u)
         z = (x + u).mean(0) / (1 + RIDGE / (K * rho) if rho else 1)
         u, rho = u + x - z, 1 / (4 * 4 * 0.02)
     np.testing.assert_allclose(states.metrics["admm_rho"], [0] * 3 + [rho] * 9, rtol=1e-5)
@@ -83,7 +84,30 @@ def noise(number, k, w):
 def test_noise_does_not_mislead_the_rule(inner, prox, rate):
     states = run(consensus_admm(inner, "data", every=8, prox=prox), 160, noise, jnp.zeros(1024))
     # The correction for momentum is approximate, and Adam's first steps are its largest.
-    assert 0.6 < 4 * 8 * rate * np.median(states.rho) < 1.2
+    assert 0.6 < 4 * 8 * rate * np.median(states.rho / states.chosen.factor) < 1.2
+    assert np.median(states.chosen.factor) == (4 if prox else 1)  # the duals balance g
+
+
+@pytest.mark.parametrize(
+    ("slope", "drift", "factor", "relaxation"),
+    [(0, 0, 1, 1), (3, 0, 1, 1.3), (0, 3, 4, 1)],
+    ids=["noise", "a common slope", "drift"],
+)
+@pytest.mark.slow
+def test_the_choices_follow_how_the_workers_move(slope, drift, factor, relaxation):
+    def gradient(number, k, w):
+        return jnp.asarray(NOISE)[number, k] + slope + drift * (k - (K - 1) / 2)
+
+    states = run(consensus_admm(optax.sgd(0.01), "data", every=8), 160, gradient, jnp.zeros(1024))
+    assert states.chosen.factor[-1] == factor
+    assert 1 + states.chosen.extra_relaxation[-1] == pytest.approx(relaxation, abs=0.02)
+
+
+@pytest.mark.slow
+def test_a_learning_rate_near_its_limit_is_not_over_relaxed():
+    tx = consensus_admm(optax.sgd(1.9), "data")
+    states = run(tx, 100, lambda number, k, w: w - 1)
+    np.testing.assert_allclose(states.z[-1], 1, atol=1e-4)
 
 
 INNER = {

@@ -103,7 +103,7 @@ def test_lasso_satisfies_its_optimality_condition(problem):
 
 
 def test_residuals_are_those_of_the_iterates(problem):
-    """Residuals equal those computed from the state. Without a penalty, the duals sum to zero."""
+    """The next round reports them. Without a penalty, the duals sum to zero."""
     before, _ = solve(problem, num_rounds=3, rho=2.0)
     state, _ = solve(problem, num_rounds=4, rho=2.0)
     x, z = (np.asarray(v["w"], np.float64) for v in (state.params, state.opt_state.z))
@@ -115,8 +115,9 @@ def test_residuals_are_those_of_the_iterates(problem):
         + 1e-3 * max(np.linalg.norm(x), np.sqrt(K) * np.linalg.norm(z)),
         "admm_dual_tolerance": np.sqrt(K * D) * 1e-4 + 1e-3 * 2.0 * np.linalg.norm(u),
     }
+    _, metrics = solve(problem, num_rounds=5, rho=2.0)
     for name, value in expected.items():
-        np.testing.assert_allclose(state.opt_state.metrics[name], value, rtol=1e-3, err_msg=name)
+        np.testing.assert_allclose(metrics[name], value, rtol=1e-3, err_msg=name)
     np.testing.assert_allclose(u.sum(0), 0, atol=1e-5)
 
 

@@ -4,21 +4,20 @@ import jax
 import numpy as np
 import pytest
 
-from jdml.aggregate.sums import sum_over_workers, sum_terms
+from jdml.aggregate.sums import sum_terms
 from jdml.sharding import collectives, make_mesh
 from jdml.tracing.walk import walk_equations
 
 
-@pytest.mark.quick("2-all-gather")
-@pytest.mark.parametrize(("num_workers", "kind"), [(2, "all-gather"), (4, "all-reduce")])
-def test_the_sums_of_large_and_small_leaves_take_one_collective(num_workers, kind):
+def test_the_sums_of_large_and_small_leaves_take_one_collective():
+    num_workers = 2
     random = np.random.default_rng(0)
     shared = {"large": random.random((512, 128), np.float32), "small": np.float32(3)}
     own = jax.tree.map(lambda x: random.random((num_workers, *x.shape), np.float32), shared)
 
     def on_worker(own, shared):
         own = jax.tree.map(lambda x: x[0], own)
-        return sum_over_workers(sum_terms(lambda x, y: (x * y, y), 2, own, shared), "data")
+        return jax.lax.psum(sum_terms(lambda x, y: (x * y, y), 2, own, shared), "data")
 
     mesh = make_mesh({"data": num_workers}, devices=jax.devices()[:num_workers])
     mapped = jax.shard_map(
@@ -28,7 +27,7 @@ def test_the_sums_of_large_and_small_leaves_take_one_collective(num_workers, kin
     products = sum(np.sum(own[name] * y, dtype=float) for name, y in shared.items())
     total = num_workers * sum(np.sum(y, dtype=float) for y in shared.values())
     np.testing.assert_allclose(compiled(own, shared), [products, total], rtol=1e-6)  # f32 rounding
-    assert [x.kind for x in collectives(compiled, mesh)] == [kind]
+    assert [x.kind for x in collectives(compiled, mesh)] == ["all-reduce"]
 
 
 def test_small_leaves_of_one_type_share_their_sums():
