@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import optax
+from jax.typing import ArrayLike
 
 from jdml._checks import check_number, refuse
 from jdml._typing import PyTree
@@ -209,13 +210,8 @@ def consensus_admm(
 
         def take_local_step(state: ConsensusADMMState, params: PyTree) -> _LocalStep:
             share = 1 if state.chosen is None else state.chosen.explicit_share
-            gradients = jax.tree.map(
-                lambda g, x, z, u: (g + state.rho * (share * (x - z) + u)).astype(g.dtype),
-                updates,
-                params,
-                state.z,
-                state.dual,
-            )
+            add_penalty = functools.partial(_add_penalty, state.rho, share)
+            gradients = jax.tree.map(add_penalty, updates, params, state.z, state.dual)
             moves, inner_state = inner_update(gradients, state.inner, params)
             return _LocalStep(gradients, moves, optax.apply_updates(params, moves), inner_state)
 
@@ -239,16 +235,15 @@ def consensus_admm(
         note_new_params(wire, moves, x)
         return moves, new
 
-    def get_relaxation(state: ConsensusADMMState) -> float | jax.Array:
+    def get_relaxation(state: ConsensusADMMState) -> ArrayLike:
         if over_relaxation is None and state.chosen is not None:
             return 1 + state.chosen.extra_relaxation
         return relaxation
 
     def find_distance(state: ConsensusADMMState, x: PyTree) -> PyTree:
         """Returns ``v + u - z``, which the workers average."""
-        a = get_relaxation(state)
-        # The distance to z decreases during training, and so does a codec's error on it.
-        return jax.tree.map(lambda x, u, z: a * (x.astype(u.dtype) - z) + u, x, state.dual, state.z)
+        distance = functools.partial(_distance, get_relaxation(state))
+        return jax.tree.map(distance, x, state.z, state.dual)
 
     def move_consensus(z: PyTree, mean: PyTree, penalty: jax.Array, num_workers: int) -> PyTree:
         z = optax.apply_updates(z, mean)
@@ -295,7 +290,7 @@ def consensus_admm(
         z = jax.tree.map(lambda keep, old, new: old if keep else new, frozen, state.z, z)
 
         new_rho, chosen = state.rho, state.chosen
-        rescale: float | jax.Array = 1
+        rescale: ArrayLike = 1
         if chosen is not None:
             new_rho, chosen = choose_penalty(
                 chosen, state.rho, rate_sums, totals, int(every), num_workers
@@ -311,7 +306,7 @@ def consensus_admm(
         # values that depend on the sums; otherwise it copies them in every step between rounds.
         # The condition is never true.
         is_negative = claim_equal(round_sums.max() < 0, axis)
-        z = jax.tree.map(lambda z: jnp.where(is_negative, 0, z), z)
+        z = jax.tree.map(functools.partial(jnp.where, is_negative, 0), z)
         if adaptive:
             totals = RoundSums(*jax.lax.psum(round_sums, axis))
         num_elements = num_workers * optax.tree.size(z)
@@ -409,13 +404,26 @@ def _step(
     return choose("consensus_admm", is_due, branches)
 
 
+# The functions on one leaf are jitted, so that JAX traces and lowers them once for each shape.
+
+
+@jax.jit
+def _add_penalty(
+    rho: jax.Array, share: ArrayLike, g: jax.Array, x: jax.Array, z: jax.Array, u: jax.Array
+) -> jax.Array:
+    """Returns the gradient of the local problem, which has this share of the penalty."""
+    return (g + rho * (share * (x - z) + u)).astype(g.dtype)
+
+
+@jax.jit
+def _distance(a: ArrayLike, x: jax.Array, z: jax.Array, u: jax.Array) -> jax.Array:
+    """Returns ``v + u - z``, which decreases during training, and with it a codec's error."""
+    return a * (x.astype(u.dtype) - z) + u
+
+
+@jax.jit
 def _add_to_dual(
-    rescale: float | jax.Array,
-    a: float | jax.Array,
-    u: jax.Array,
-    x: jax.Array,
-    z: jax.Array,
-    z_old: jax.Array,
+    rescale: ArrayLike, a: ArrayLike, u: jax.Array, x: jax.Array, z: jax.Array, z_old: jax.Array
 ) -> jax.Array:
     """Returns ``rescale u + v - z``, for ``v = a x + (1 - a) z_old``."""
     x = x.astype(u.dtype)

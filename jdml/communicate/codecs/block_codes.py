@@ -132,7 +132,8 @@ class BlockCodes(Codec):
         return {"codes": join_planes(planes, self.width), **scales}
 
     def decode_rows(self, payload: dict[str, jax.Array], length: int) -> jax.Array:
-        return jnp.concatenate(self._decode_runs(payload), axis=1).reshape(-1, length)
+        runs = self._decode_runs(payload["codes"], self._grid_of_lines(payload))
+        return jnp.concatenate(runs, axis=1).reshape(-1, length)
 
     def decode_sum(self, payload: dict[str, jax.Array], length: int, divisor: int = 1) -> jax.Array:
         total = self._sum(payload, length)
@@ -144,19 +145,19 @@ class BlockCodes(Codec):
         if num_rows > 32 or platform() == "gpu":
             return sum_rows(self.decode_rows(payload, length))
         # Rows are sliced before decoding (see the class docstring), and summed run by run.
-        rows = [jax.tree.map(lambda x, k=k: x[k : k + 1], payload) for k in range(num_rows)]
-        runs = [self._decode_runs(row) for row in rows]
+        parts = payload["codes"], self._grid_of_lines(payload)  # the same kernels for all rows
+        rows = [jax.tree.map(lambda x, k=k: x[k : k + 1], parts) for k in range(num_rows)]
+        runs = [self._decode_runs(*row) for row in rows]
         totals = [sum(run[1:], run[0]) for run in zip(*runs, strict=True)]
         return jnp.concatenate(totals, axis=1).reshape(length)
 
-    def _decode_runs(self, payload: dict[str, jax.Array]) -> list[jax.Array]:
-        scales = {name: x for name, x in payload.items() if name != "codes"}
-        grid = self._grid_of_lines(scales)
-        codes = split_planes(payload["codes"], self.width)
+    def _decode_runs(self, packed: jax.Array, grid: Grid) -> list[jax.Array]:
+        codes = split_planes(packed, self.width)
         return [self.from_codes(c, g) for c, g in zip(codes, cut(grid, len(codes)), strict=True)]
 
-    def _grid_of_lines(self, scales: dict[str, jax.Array]) -> Grid:
-        """The grid of each line, ``[rows, lines, 1]``."""
+    def _grid_of_lines(self, payload: dict[str, jax.Array]) -> Grid:
+        """The grid of each line, ``[rows, lines, 1]``, from the payload's scales."""
+        scales = {name: x for name, x in payload.items() if name != "codes"}
 
         def of_lines(x: jax.Array) -> jax.Array:
             return jnp.repeat(x, self.lines_per_block, axis=1)[..., None]
@@ -297,6 +298,9 @@ def round_to_int(x: jax.Array, nan_code: int | None = None) -> jax.Array:
     integer in its last bits. A dtype conversion takes twice as long, because it also handles
     numbers out of range.
     """
+    if nan_code is None and platform() == "gpu":
+        # There the lowest byte of the sum's bits comes out as 255 (H200, jax 0.11.2).
+        return jnp.round(x).astype(jnp.int32)
     # jnp.round makes the codes equal on all devices. Without it, a device that fuses the sum with a
     # preceding multiplication would round once, and others twice.
     shifted = jnp.round(x) + jnp.float32(_OFFSET)
