@@ -47,7 +47,7 @@ class Options:
 
 
 def count_parts(losses: np.ndarray, goals: np.ndarray) -> float:
-    """The parts of a run until the losses first reach each goal, summed; infinite if they do not."""
+    """The parts of a run until the losses reach each goal, summed; infinite if they do not."""
     total = 0.0
     for goal in goals:
         if not (reached := np.flatnonzero(losses <= goal)).size:

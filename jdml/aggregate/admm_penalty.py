@@ -6,13 +6,15 @@ would keep them. A further penalty would only slow the workers' common progress.
 therefore gets just the part of ρ that exceeds ``1 / (H η)``, as in linearized ADMM.
 
 ρ is also the step size of the dual variable, which cancels a fraction ``ρ H η`` of a worker's drift
-in each round. This fraction is set for the largest η seen so far. ρ therefore stays finite when the
-learning rate decays to 0, and a schedule can safely restart. The fraction is:
+in each round. That fraction is:
 
 - :data:`PULL` if the workers differ only by noise, which a larger fraction would amplify;
 - 1 if their data differ, which shows in duals that are far larger than noise would make them;
-- doubled further, up to about H / 4, while the workers stay apart and the consensus hardly moves.
-  This happens if a round nearly solves the local problems.
+- doubled, up to about H / 4, while the workers stay apart and the consensus hardly moves. This
+  happens if a round nearly solves the local problems.
+
+Only the second case uses the current η. The others use the largest η so far, so that the penalty
+stays finite when the learning rate decays to 0, and a schedule can safely restart.
 
 η is measured in the last step of each round, as the norm of the inner optimizer's updates divided
 by the norm of its input gradients. This accounts for schedules, clipping and Adam's normalization.
@@ -40,6 +42,9 @@ PULL = 1 / 4
 DRIFT = 5.0
 """The data differ if ``ρ H η |u|²`` exceeds the spread by this factor; noise gives 1/2."""
 
+MOST_BOOST = 16.0
+"""ρ follows a falling learning rate by at most this factor."""
+
 MOST_RELAXATION = 0.3
 """The over-relaxation is at most 1 plus this."""
 
@@ -59,25 +64,27 @@ class ChosenPenaltyState(NamedTuple):
     Attributes:
       sizes: f32 ``[3]``, the sums of :func:`rate_terms` over all workers, accumulated over the
         rounds with exponential decay.
-      factor: f32, a power of 2: the ratio of ρ to the base value derived from the learning rate.
+      factor: f32, a power of 2: the ratio of ρ to the base value for the largest learning rate.
+      boost: f32, a further factor of ρ, which makes up for a lower learning rate.
       extra_relaxation: f32, the over-relaxation minus 1.
       shift: f32, the last ``RoundSums.shift``.
     """
 
     sizes: jax.Array
     factor: jax.Array
+    boost: jax.Array
     extra_relaxation: jax.Array
     shift: jax.Array
 
     @property
     def explicit_share(self) -> jax.Array:
         """The part of ρ that the local problem gets as a penalty."""
-        return jnp.maximum(1 - 1 / (PULL * self.factor), 0)
+        return jnp.maximum(1 - 1 / (PULL * self.factor), 0) / self.boost
 
 
 def init_penalty() -> ChosenPenaltyState:
     """The state before the first measurement."""
-    return ChosenPenaltyState(jnp.zeros(3, jnp.float32), *map(jnp.float32, (1, 0, 0)))
+    return ChosenPenaltyState(jnp.zeros(3, jnp.float32), *map(jnp.float32, (1, 1, 0, 0)))
 
 
 def rate_terms(update: jax.Array, gradient: jax.Array) -> tuple[jax.Array, ...]:
@@ -122,7 +129,8 @@ def choose_penalty(
     cosine = jnp.maximum(descent / gradients, MOST_CORRECTION**-0.5)
     # Solve ρ H η = PULL for ρ, with η = updates / (gradients cosine²).
     estimate = PULL * cosine**2 * gradients / (every * updates)
-    old_base = rho / state.factor
+    old_multiple = state.factor * state.boost
+    old_base = rho / old_multiple
     # Zero updates or gradients give no estimate.
     is_known = jnp.isfinite(estimate) & (estimate > 0)
     # Keep the smallest estimate so far, which belongs to the largest η.
@@ -131,12 +139,15 @@ def choose_penalty(
     # Under independent noise, the spread is about K - 1 times the movement of the mean.
     limit = APART**2 * num_workers * totals.moved
     change = jnp.where(totals.spread > limit, 2.0, jnp.where(totals.spread <= limit / 4, 0.5, 1.0))
-    has_drift = PULL * state.factor * totals.dual > DRIFT * totals.spread
+    has_drift = PULL * old_multiple * totals.dual > DRIFT * totals.spread
     largest_power_of_2 = 2 ** (every.bit_length() - 1)
     factor = jnp.minimum(state.factor * change, largest_power_of_2)
     factor = jnp.maximum(factor, jnp.where(has_drift, 1 / PULL, 1))
+    boost = jnp.clip(estimate / (PULL * factor * base), 1, MOST_BOOST)
+    boost = jnp.where(has_drift & is_known, boost, 1)
 
     noise_share = totals.spread / ((num_workers - 1) * totals.moved)
     may_relax = (noise_share < 1 / 2) & (totals.shift * state.shift > 0) & (factor == 1)
     extra_relaxation = jnp.where(may_relax, MOST_RELAXATION * (1 - 2 * noise_share), 0)
-    return factor * base, ChosenPenaltyState(sizes, factor, extra_relaxation, totals.shift)
+    new = ChosenPenaltyState(sizes, factor, boost, extra_relaxation, totals.shift)
+    return factor * boost * base, new

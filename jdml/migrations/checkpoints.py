@@ -82,7 +82,7 @@ def _start_admm_penalty(record: Record, missing: Collection[str]) -> dict[str, f
     Up to 0.11, ADMM chose no over-relaxation, and kept no sums for the next exchange.
     """
     zeros = "chosen/sizes", "chosen/extra_relaxation", "chosen/shift", "round_sums"
-    start = dict.fromkeys(zeros, 0) | {"chosen/factor": 1}
+    start = dict.fromkeys(zeros, 0) | {"chosen/factor": 1, "chosen/boost": 1}
     filled: dict[str, float] = {}
     for path in missing:
         for field, value in start.items():

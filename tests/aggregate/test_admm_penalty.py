@@ -84,7 +84,11 @@ def noise(number, k, w):
 def test_noise_does_not_mislead_the_rule(inner, prox, rate):
     states = run(consensus_admm(inner, "data", every=8, prox=prox), 160, noise, jnp.zeros(1024))
     # The correction for momentum is approximate, and Adam's first steps are its largest.
-    assert 0.6 < 4 * 8 * rate * np.median(states.rho / states.chosen.factor) < 1.2
+    assert (
+        0.6
+        < 4 * 8 * rate * np.median(states.rho / states.chosen.factor / states.chosen.boost)
+        < 1.2
+    )
     assert np.median(states.chosen.factor) == (4 if prox else 1)  # the duals balance g
 
 
@@ -101,6 +105,13 @@ def test_the_choices_follow_how_the_workers_move(slope, drift, factor, relaxatio
     states = run(consensus_admm(optax.sgd(0.01), "data", every=8), 160, gradient, jnp.zeros(1024))
     assert states.chosen.factor[-1] == factor
     assert 1 + states.chosen.extra_relaxation[-1] == pytest.approx(relaxation, abs=0.02)
+
+
+@pytest.mark.slow
+def test_with_drift_the_penalty_follows_a_falling_learning_rate():
+    inner = optax.sgd(lambda step: jnp.where(step < 40, 0.01, 0.002))
+    states = run(consensus_admm(inner, "data", every=8), 160, lambda _, k, w: 0 * w + k)
+    assert states.rho[-1] == pytest.approx(1 / (8 * 0.002), rel=0.01)
 
 
 @pytest.mark.slow

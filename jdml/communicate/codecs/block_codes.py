@@ -299,7 +299,7 @@ def round_to_int(x: jax.Array, nan_code: int | None = None) -> jax.Array:
     numbers out of range.
     """
     if nan_code is None and platform() == "gpu":
-        # There the lowest byte of the sum's bits comes out as 255 (H200, jax 0.11.2).
+        # The sum below would lose its lowest byte there; see ``packing._planes``.
         return jnp.round(x).astype(jnp.int32)
     # jnp.round makes the codes equal on all devices. Without it, a device that fuses the sum with a
     # preceding multiplication would round once, and others twice.

@@ -16,7 +16,7 @@ import jax.numpy as jnp
 
 from jdml._typing import PyTree
 from jdml.communicate.codecs.base import Payload
-from jdml.sharding.platforms import stored_on_cpu
+from jdml.sharding.platforms import platform, stored_on_cpu
 
 _LONG = 1 << 16
 _LANES = 128
@@ -83,6 +83,10 @@ def _line(payload: Payload) -> int | None:
 def _planes(x: jax.Array) -> list[jax.Array]:
     """Returns one ``uint8`` array shaped like ``x`` per byte of its dtype, lowest byte first."""
     bits = _bits(x)
+    if platform() == "gpu" and jnp.issubdtype(x.dtype, jnp.floating) and x.dtype.itemsize > 1:
+        # A GPU stores a wrong lowest byte of a float that it has just computed, unless an integer
+        # operation lies between (H200, jax 0.11.2). This one only turns a NaN into another.
+        bits = jnp.minimum(bits, bits.dtype.type(jnp.iinfo(bits.dtype).max - 1))
     return [(bits >> (8 * i) if i else bits).astype(jnp.uint8) for i in range(x.dtype.itemsize)]
 
 
