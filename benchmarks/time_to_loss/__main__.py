@@ -12,7 +12,7 @@ The clock waits for all pending work, and the slower process counts. Both librar
 ``SCHED_BATCH``. PyTorch's int8 hooks are left out, because they do not run over Gloo unmodified. On
 text, a method that lags continues at the final learning rate for up to 128 more steps.
 
-``--do tune`` repeats the tuning, and ``--comparisons unlike`` uses non-IID data.
+``--do tune`` repeats the tuning.
 """
 
 import dataclasses
@@ -45,8 +45,7 @@ NO_GOAL = 0.0
 class Options:
     """Time to a validation loss."""
 
-    comparisons: tuple[Literal["images", "text", "unlike"], ...] = ("images", "text")
-    """In unlike, each worker has five of the ten classes of images."""
+    comparisons: tuple[Literal["images", "text"], ...] = ("images", "text")
     do: Literal["measure", "tune", "report"] = "measure"
     """tune tries all settings with the seed 0 and no limit; report reads the results in --out."""
     only: tuple[str, ...] = ()
@@ -65,8 +64,7 @@ class Options:
 
     def task(self, comparison: str) -> ImageTask | TextTask:
         """The task of a comparison."""
-        unlike = dataclasses.replace(self.images, by_class=True)
-        return {"images": self.images, "text": self.text, "unlike": unlike}[comparison]
+        return {"images": self.images, "text": self.text}[comparison]
 
     def chosen(self, settings: Sequence[Setting]) -> list[Setting]:
         """Those that ``only`` keeps."""

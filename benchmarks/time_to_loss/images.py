@@ -32,8 +32,6 @@ class ImageTask:
     """Validation uses so many of the test images."""
     goal: float = 0.37
     """The validation loss to reach."""
-    by_class: bool = False
-    """Whether each worker has five of the classes, instead of a random half of the images."""
 
     @property
     def layers(self) -> list[tuple[int, int]]:
@@ -70,8 +68,6 @@ class Images:
         """Shuffled passes over the worker's half."""
         random = np.random.default_rng(seed)
         order = random.permutation(len(self.labels))
-        if self.task.by_class:
-            order = order[np.argsort(self.labels[order], kind="stable")]
         own, needed = np.split(order, NUM_WORKERS)[self.worker], steps * self.task.batch
         passes = [random.permutation(own) for _ in range(0, needed, len(own))]
         chosen = np.concatenate(passes)[:needed].reshape(steps, -1)

@@ -41,11 +41,12 @@ def _of_pairs(*pairs: Pair) -> Comparison:
         dataclasses.replace(setting, learning_rate=rate, rank=rank)
         for setting in timed
         for rank in ((2, 8) if setting.rank else (None,))
-        for rate in (0.025, 0.05, 0.1)
+        for rate in (0.05, 0.1, 0.2)
     )
     return Comparison(timed, tried, pairs)
 
 
+_FP16 = Setting("torch", "fp16", 0.1)
 _LOCAL_SGD = Setting("torch", "local SGD", 0.1, period=16)
 
 
@@ -77,15 +78,13 @@ _TEXT = Comparison(
 
 COMPARISONS = {
     "images": _of_pairs(
-        Pair(Setting("jdml", "int8", 0.1), Setting("torch", "fp16", 0.1)),
+        Pair(Setting("jdml", "int8", 0.1), _FP16),
+        Pair(Setting("jdml", "int4", 0.1), _FP16),
         Pair(Setting("jdml", "PowerSGD", 0.1, rank=8), Setting("torch", "PowerSGD", 0.1, rank=8)),
+        Pair(Setting("jdml", "local SGD", 0.1, period=16), _LOCAL_SGD),
+        Pair(Setting("jdml", "local SGD", 0.1, period=16, codec="int4"), _LOCAL_SGD),
         Pair(Setting("jdml", "ADMM", 0.1, period=16), _LOCAL_SGD),
         Pair(Setting("jdml", "ADMM", 0.1, period=16, codec="int4"), _LOCAL_SGD),
     ),
     "text": _TEXT,
-    "unlike": _of_pairs(
-        Pair(
-            Setting("jdml", "ADMM", 0.05, period=16), Setting("torch", "local SGD", 0.05, period=16)
-        )
-    ),
 }

@@ -39,9 +39,6 @@ from jdml.aggregate.admm_residuals import RoundSums
 PULL = 1 / 4
 """The smallest value of ``ρ H η``."""
 
-DRIFT = 5.0
-"""The data differ if ``ρ H η |u|²`` exceeds the spread by this factor; noise gives 1/2."""
-
 MOST_BOOST = 16.0
 """ρ follows a falling learning rate by at most this factor."""
 
@@ -129,8 +126,7 @@ def choose_penalty(
     cosine = jnp.maximum(descent / gradients, MOST_CORRECTION**-0.5)
     # Solve ρ H η = PULL for ρ, with η = updates / (gradients cosine²).
     estimate = PULL * cosine**2 * gradients / (every * updates)
-    old_multiple = state.factor * state.boost
-    old_base = rho / old_multiple
+    old_base = rho / (state.factor * state.boost)
     # Zero updates or gradients give no estimate.
     is_known = jnp.isfinite(estimate) & (estimate > 0)
     # Keep the smallest estimate so far, which belongs to the largest η.
@@ -139,7 +135,8 @@ def choose_penalty(
     # Under independent noise, the spread is about K - 1 times the movement of the mean.
     limit = APART**2 * num_workers * totals.moved
     change = jnp.where(totals.spread > limit, 2.0, jnp.where(totals.spread <= limit / 4, 0.5, 1.0))
-    has_drift = PULL * old_multiple * totals.dual > DRIFT * totals.spread
+    # The duals move the workers by ρ H η |u| in a round. Noise explains at most half of the spread.
+    has_drift = (PULL * rho / estimate) ** 2 * totals.dual > totals.spread
     largest_power_of_2 = 2 ** (every.bit_length() - 1)
     factor = jnp.minimum(state.factor * change, largest_power_of_2)
     factor = jnp.maximum(factor, jnp.where(has_drift, 1 / PULL, 1))

@@ -290,15 +290,18 @@ def consensus_admm(
         z = jax.tree.map(lambda keep, old, new: old if keep else new, frozen, state.z, z)
 
         new_rho, chosen = state.rho, state.chosen
-        rescale: ArrayLike = 1
+        keep: ArrayLike = 1
+        add: ArrayLike = 1
         if chosen is not None:
             new_rho, chosen = choose_penalty(
                 chosen, state.rho, rate_sums, totals, int(every), num_workers
             )
-            # Rescale the old dual to preserve rho * u. This round's increment uses the new rho,
-            # because the old rho is far too large if the learning rate has jumped.
-            rescale = jnp.where(new_rho > 0, state.rho / new_rho, 0)
-        add_to_dual = functools.partial(_add_to_dual, rescale, get_relaxation(state))
+            # Rescale the old dual to preserve rho * u. This round's increment uses the smaller rho.
+            # The old one is far too large if the learning rate has jumped, and a larger one than
+            # z has used would amplify the mean of the duals.
+            keep = jnp.where(new_rho > 0, state.rho / new_rho, 0)
+            add = jnp.where(state.rho > 0, jnp.minimum(keep, 1), 1)
+        add_to_dual = functools.partial(_add_to_dual, keep, add, get_relaxation(state))
         dual = jax.tree.map(add_to_dual, state.dual, x, z, state.z)
 
         round_sums = sum_round(x, z, dual, state.z)
@@ -422,10 +425,8 @@ def _distance(a: ArrayLike, x: jax.Array, z: jax.Array, u: jax.Array) -> jax.Arr
 
 
 @jax.jit
-def _add_to_dual(
-    rescale: ArrayLike, a: ArrayLike, u: jax.Array, x: jax.Array, z: jax.Array, z_old: jax.Array
-) -> jax.Array:
-    """Returns ``rescale u + v - z``, for ``v = a x + (1 - a) z_old``."""
-    x = x.astype(u.dtype)
+def _add_to_dual(keep: ArrayLike, add: ArrayLike, a: ArrayLike, *leaves: jax.Array) -> jax.Array:
+    """Returns ``keep u + add (v - z)``, for ``v = a x + (1 - a) z_old``."""
+    u, x, z, z_old = (leaf.astype(leaves[0].dtype) for leaf in leaves)
     # No term is shared with the distance that was sent, which XLA would otherwise keep in memory.
-    return rescale * u + (x - z) + (1 - a) * (z_old - x)
+    return keep * u + add * ((x - z) + (1 - a) * (z_old - x))

@@ -115,6 +115,16 @@ def test_with_drift_the_penalty_follows_a_falling_learning_rate():
 
 
 @pytest.mark.slow
+def test_a_penalty_that_keeps_jumping_does_not_amplify_rounding_errors(monkeypatch):
+    def alternate(state, rho, *_):
+        return jnp.where(rho == 1, 10.0, 1.0), state
+
+    monkeypatch.setitem(consensus_admm.__wrapped__.__globals__, "choose_penalty", alternate)
+    z = run(consensus_admm(optax.sgd(0.02), "data", every=4), 2000).z[-1]
+    np.testing.assert_allclose(slope_at(z), 0, atol=1e-4)
+
+
+@pytest.mark.slow
 def test_a_learning_rate_near_its_limit_is_not_over_relaxed():
     tx = consensus_admm(optax.sgd(1.9), "data")
     states = run(tx, 100, lambda number, k, w: w - 1)

@@ -21,7 +21,7 @@ def images(tmp_path):
     for part in ("train", "t10k"):
         (tmp_path / f"{part}-images-idx3-ubyte.gz").write_bytes(gzip.compress(bytes(16) + pixels))
         (tmp_path / f"{part}-labels-idx1-ubyte.gz").write_bytes(gzip.compress(bytes(8) + labels))
-    return ImageTask(tmp_path, width=32, batch=8, steps=8, eval_every=4, goal=0.01, by_class=True)
+    return ImageTask(tmp_path, width=32, batch=8, steps=8, eval_every=4, goal=0.01)
 
 
 @pytest.fixture
@@ -29,12 +29,6 @@ def text(tmp_path):
     path = tmp_path / "text.txt"
     path.write_text("".join(f"  the power {i} is {3**i}\n" for i in 2 * list(range(40))))
     return TextTask(path, width=16, length=32, batch=2, steps=8, eval_every=4, eval_lines=8)
-
-
-def test_workers_with_unlike_data_share_no_class(images):
-    batches = (images.read(worker).batches(0, images.steps) for worker in (0, 1))
-    classes = [np.unique([labels for _, labels in own]).tolist() for own in batches]
-    assert classes == [[0, 1, 2, 3, 4], [5, 6, 7, 8, 9]]
 
 
 def test_no_line_comes_twice_in_training_and_validation(text):
