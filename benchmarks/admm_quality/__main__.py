@@ -4,7 +4,7 @@
 
 Both methods get the same first weights, batches, inner optimizer and period. The goals are the
 losses that local SGD has reached after 50, 60, 70 and 80 % of the run, as a mean over the seeds.
-ADMM's constants were chosen with the seeds from 100 on, on the models ``MLP`` and ``noise-free``.
+ADMM's rules were developed with other seeds, and without the model ``transformer``.
 
 The classifiers need Debian's package ``dataset-fashion-mnist``. The model ``noise-free`` learns the
 outputs of a smaller network, so its loss falls towards 0.
@@ -41,7 +41,7 @@ class Options:
     models: tuple[str, ...] = tuple(MODELS)
     optimizers: tuple[str, ...] = tuple(OPTIMIZERS)
     workers: tuple[int, ...] = (2, 8)
-    seeds: tuple[int, ...] = (1, 2, 3)
+    seeds: tuple[int, ...] = (4, 5, 6)
     steps: int = 480
     period: int = 8
 

@@ -66,7 +66,7 @@ class Options:
     rounds: tuple[int, ...] = (25, 50, 100)
     factors: tuple[float, ...] = (1 / 16, 1 / 8, 1 / 4, 1 / 2, 1, 2)
     """Multiples of the optimizer's usual learning rate."""
-    seeds: tuple[int, ...] = (1, 2, 3)
+    seeds: tuple[int, ...] = (4, 5, 6)
 
 
 def measure(options: Options, contender: Contender, rounds: int) -> str:

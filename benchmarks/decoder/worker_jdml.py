@@ -9,13 +9,7 @@ import numpy as np
 import optax
 from flax import nnx
 
-from benchmarks.decoder.problem import (
-    IN_BACKWARD,
-    ONE_BIT_ADAM,
-    Problem,
-    Shape,
-    one_bit_warm_up,
-)
+from benchmarks.decoder.problem import IN_BACKWARD, ONE_BIT_ADAM, Problem, Shape, one_bit_warm_up
 from benchmarks.harness.jax_worker import JaxTrainer, adamw
 from benchmarks.harness.methods import method
 from benchmarks.harness.task import BETAS, CLIP, EPSILON, WEIGHT_DECAY

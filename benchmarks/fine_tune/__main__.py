@@ -26,10 +26,7 @@ from rich.table import Table
 
 from benchmarks.fine_tune import task
 from benchmarks.fine_tune.contender import Result, Testbed, parse
-from benchmarks.harness.driver import (
-    missing,
-    skipped_without_links,
-)
+from benchmarks.harness.driver import missing, skipped_without_links
 from benchmarks.harness.machine import console_of_tables, machine
 
 

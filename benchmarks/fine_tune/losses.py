@@ -11,10 +11,7 @@ import tyro
 from rich.table import Table
 
 from benchmarks.fine_tune.problem import Task, processes
-from benchmarks.harness.driver import (
-    final_loss,
-    skipped_without_links,
-)
+from benchmarks.harness.driver import final_loss, skipped_without_links
 from benchmarks.harness.machine import console_of_tables, machine
 from benchmarks.harness.namespaces import linked_workers
 

@@ -10,11 +10,7 @@ import numpy as np
 
 from benchmarks.fine_tune.task import TIMEOUT_S
 from benchmarks.harness.crew import Crew
-from benchmarks.harness.driver import (
-    contender,
-    environment,
-    stored_task,
-)
+from benchmarks.harness.driver import contender, environment, stored_task
 from benchmarks.harness.namespaces import LinkedWorker
 from benchmarks.harness.task import fingerprint
 from benchmarks.harness.worker import Job

@@ -20,11 +20,7 @@ from rich.table import Table
 
 from benchmarks.fine_tune.problem import Task, processes
 from benchmarks.harness.crew import Crew
-from benchmarks.harness.driver import (
-    missing,
-    skipped_without_links,
-    train,
-)
+from benchmarks.harness.driver import missing, skipped_without_links, train
 from benchmarks.harness.machine import console_of_tables, machine
 from benchmarks.harness.namespaces import LinkedWorker, linked_workers, shape
 

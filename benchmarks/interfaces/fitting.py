@@ -15,13 +15,7 @@ import optax
 
 import jdml
 from benchmarks.checkpoints.save_restore import PlainOrbax
-from benchmarks.interfaces.comparison import (
-    QUIET,
-    Comparison,
-    Pair,
-    make_mesh,
-    make_subfolder,
-)
+from benchmarks.interfaces.comparison import QUIET, Comparison, Pair, make_mesh, make_subfolder
 
 Batch = tuple[np.ndarray, np.ndarray]
 SGD = optax.sgd(0.1)

@@ -18,11 +18,7 @@ import numpy as np
 from rich.table import Table
 
 from benchmarks.harness.delay import delayed_link, keep_windows_open
-from benchmarks.harness.driver import (
-    contender,
-    missing,
-    skipped_without_links,
-)
+from benchmarks.harness.driver import contender, missing, skipped_without_links
 from benchmarks.harness.machine import console_of_tables, machine
 from benchmarks.harness.namespaces import linked_workers
 from jdml.recipes.options import Count, Options, Positive, run

@@ -35,11 +35,7 @@ from benchmarks.memory.models import Form, Llama, LlamaShape, padded_cross_entro
 from benchmarks.memory.picture import draw
 from jdml.compiler.costs.schedule.estimate import estimate_step_time
 from jdml.compiler.gradient_passes.auto_sharding.traffic import total_bytes
-from jdml.sharding import (
-    collectives,
-    compiling_without_gpus,
-    gpu_devices,
-)
+from jdml.sharding import collectives, compiling_without_gpus, gpu_devices
 from jdml.sharding.programs.memory import peak_bytes
 
 NUM_GPUS = 8

@@ -32,13 +32,7 @@ from experiments.trainings import Progress, open_trainings
 from jdml.aggregate import DistillEnsemble, average_params, distill_ensemble, ensemble
 from jdml.communicate.codecs import int8
 from jdml.models import ConvNet
-from jdml.runtime.pictures import (
-    FONT,
-    colour_of,
-    make_panels,
-    plain_log_scale,
-    write_figure,
-)
+from jdml.runtime.pictures import FONT, colour_of, make_panels, plain_log_scale, write_figure
 from jdml.sharding import collectives, to_host
 from jdml.train import make_step
 from jdml.train.monitor.progress import format_bytes

@@ -8,15 +8,7 @@ import jax
 import numpy as np
 
 from experiments.linear.methods import METHODS, WORKERS
-from experiments.linear.wire import (
-    FEATURES,
-    LIGHTLY,
-    SAMPLES,
-    Tally,
-    counted,
-    first_state,
-    wire_of,
-)
+from experiments.linear.wire import FEATURES, LIGHTLY, SAMPLES, Tally, counted, first_state, wire_of
 from jdml.models.linear import LinearProblem, divide, shard_problem
 from jdml.optimize import Method, solve
 from jdml.partition import balanced_features, nonzeros_of_columns

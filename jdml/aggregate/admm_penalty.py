@@ -26,7 +26,7 @@ the penalty. In that case the updates are also poorly aligned with the latest gr
 by the squared cosine of their angle corrects the ratio. For pure noise and a momentum of 0.9, this
 raises it from 2.3 to about 10 times the learning rate, which is the true value.
 
-The consensus is over-relaxed while the workers move together, and it does not oscillate.
+The consensus is over-relaxed while the workers move together and it does not oscillate.
 """
 
 from typing import NamedTuple

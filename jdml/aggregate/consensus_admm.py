@@ -53,10 +53,7 @@ from jdml.communicate.wire import claim_equal, mark_varying, note_new_params
 from jdml.sharding.trees.momentum import has_momentum
 from jdml.sharding.user_mesh.methods import accepts_user_axis
 
-NOTE_ON_DEFAULTS = (
-    "consensus_admm chooses rho from the optimizer's updates, and starts each round from the "
-    "consensus"
-)
+NOTE_ON_DEFAULTS = "consensus_admm chooses rho from the run, and starts rounds from the consensus"
 
 
 class _LocalStep(NamedTuple):
@@ -254,8 +251,7 @@ def consensus_admm(
 
     def finish(state: ConsensusADMMState, x: PyTree) -> PyTree:
         old = jax.tree.map(lambda copies: copies[0], state.z)
-        distance = jax.vmap(find_distance)(state, x)
-        mean = jax.tree.map(lambda copies: copies.mean(0), distance)
+        mean = jax.tree.map(lambda copies: copies.mean(0), jax.vmap(find_distance)(state, x))
         new = move_consensus(old, mean, state.rho[0], len(state.rho))
         # A weight that no worker has moved may be frozen, and then prox must not change it.
         return jax.tree.map(lambda x, old, new: jnp.where((x == old).all(), old, new), x, old, new)
@@ -274,14 +270,9 @@ def consensus_admm(
             x, own_sums = jax.lax.optimization_barrier((local.x, jnp.append(own_sums, rate_sums)))
         cargo = PiggybackedMetrics(mark_varying(own_sums, axis), axis)
         wire = dataclasses.replace(wire, cargo=cargo)
+        distance = find_distance(state, x)
         mean, residual = exchange_mean(
-            find_distance(state, x),
-            state.residual,
-            axis,
-            codec,
-            topology,
-            wire,
-            is_round=every != 1,
+            distance, state.residual, axis, codec, topology, wire, is_round=every != 1
         )
         last_sums, rate_sums = jnp.split(num_workers * cargo.means(), [len(state.round_sums)])
         totals = RoundSums(*last_sums)
@@ -290,8 +281,7 @@ def consensus_admm(
         z = jax.tree.map(lambda keep, old, new: old if keep else new, frozen, state.z, z)
 
         new_rho, chosen = state.rho, state.chosen
-        keep: ArrayLike = 1
-        add: ArrayLike = 1
+        keep = add = jnp.ones_like(state.rho)
         if chosen is not None:
             new_rho, chosen = choose_penalty(
                 chosen, state.rho, rate_sums, totals, int(every), num_workers
@@ -425,7 +415,7 @@ def _distance(a: ArrayLike, x: jax.Array, z: jax.Array, u: jax.Array) -> jax.Arr
 
 
 @jax.jit
-def _add_to_dual(keep: ArrayLike, add: ArrayLike, a: ArrayLike, *leaves: jax.Array) -> jax.Array:
+def _add_to_dual(keep: jax.Array, add: jax.Array, a: ArrayLike, *leaves: jax.Array) -> jax.Array:
     """Returns ``keep u + add (v - z)``, for ``v = a x + (1 - a) z_old``."""
     u, x, z, z_old = (leaf.astype(leaves[0].dtype) for leaf in leaves)
     # No term is shared with the distance that was sent, which XLA would otherwise keep in memory.

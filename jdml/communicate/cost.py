@@ -13,8 +13,6 @@ from jdml.communicate.collectives.checks import check_codec
 from jdml.communicate.collectives.payloads import Uncompressed
 from jdml.communicate.compression import Compression, default_topology, split_feedback
 
-__all__ = ["Link", "Cost", "collective_cost"]
-
 _MIN_CHUNK_BYTES = 1 << 15
 """Smallest size of a chunk in a pipelined broadcast."""
 

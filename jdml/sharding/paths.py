@@ -106,3 +106,10 @@ def replace_leaves(tree: PyTree, named: Mapping[str, Any]) -> PyTree:
 
 def _is_spec(x: Any) -> bool:
     return x is None or isinstance(x, P)
+
+
+def is_rng_state(x: Any) -> bool:
+    """Checks for the key or the counter of a random stream of NNX."""
+    from flax import nnx
+
+    return isinstance(x, nnx.RngState)

@@ -29,12 +29,7 @@ from jdml.sharding.multihost.weights import (
     local_autotuning_options,
     sync_across_hosts,
 )
-from jdml.sharding.paths import (
-    broadcast_specs,
-    holds_modules,
-    leaves_with_paths,
-    leaves_with_specs,
-)
+from jdml.sharding.paths import broadcast_specs, holds_modules, leaves_with_paths, leaves_with_specs
 from jdml.sharding.rules import OnIndivisible, Rules, validate_policy
 from jdml.sharding.specs import specs as specs_by_rules
 from jdml.sharding.trees.divisibility import Note, fit_spec, get_leaf_shape, log_notes, padded_shape

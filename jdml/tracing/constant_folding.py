@@ -76,7 +76,7 @@ def fold(equation: JaxprEqn, operands: Iterable[np.ndarray]) -> np.ndarray:
     if name == "iota":
         dim, shape = equation.params["dimension"], get_shape(result)
         positions = np.arange(shape[dim]).astype(get_dtype(result))
-        return positions.reshape(_resize([1] * len(shape), dim, shape[dim]))
+        return positions.reshape(resize_dim([1] * len(shape), dim, shape[dim]))
     raise UnknownValuesError
 
 
@@ -107,10 +107,10 @@ def undo_broadcast(x: np.ndarray) -> np.ndarray:
 
 def _concatenate(equation: JaxprEqn, parts: Sequence[np.ndarray]) -> np.ndarray:
     dim = equation.params["dimension"]
-    sizes = np.broadcast_shapes(*(_resize(x.shape, dim, 1) for x in parts))
-    shapes = (_resize(sizes, dim, get_shape(x)[dim]) for x in equation.invars)
+    sizes = np.broadcast_shapes(*(resize_dim(x.shape, dim, 1) for x in parts))
+    shapes = (resize_dim(sizes, dim, get_shape(x)[dim]) for x in equation.invars)
     return np.concatenate(list(map(np.broadcast_to, parts, shapes)), dim)
 
 
-def _resize(shape: Sequence[int], dim: int, size: int) -> tuple[int, ...]:
+def resize_dim(shape: Sequence[int], dim: int, size: int) -> tuple[int, ...]:
     return (*shape[:dim], size, *shape[dim + 1 :])

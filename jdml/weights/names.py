@@ -5,10 +5,9 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import jax
-from flax import nnx
 
 from jdml._typing import PyTree
-from jdml.sharding.paths import path_str
+from jdml.sharding.paths import is_rng_state, path_str
 
 _VALUE_KEY = jax.tree_util.GetAttrKey("value")
 
@@ -51,10 +50,10 @@ def name_leaves(
     """
     leaves = []
     for tree, is_param in ((params, True), (state, False)):
-        nodes = jax.tree.leaves(tree, is_leaf=_is_rng_state)
+        nodes = jax.tree.leaves(tree, is_leaf=is_rng_state)
         for (path, x), node in zip(jax.tree.leaves_with_path(tree), nodes, strict=True):
             keys = get_unboxed_keys(path)
-            is_random = _is_rng_state(node) or jax.dtypes.issubdtype(x.dtype, jax.dtypes.prng_key)
+            is_random = is_rng_state(node) or jax.dtypes.issubdtype(x.dtype, jax.dtypes.prng_key)
             aliases = _find_aliases(join_keys(keys), shared)
             leaves.append(NamedLeaf(keys, aliases, path_str(path), is_param, is_random))
     [(name, count)] = collections.Counter(leaf.name for leaf in leaves).most_common(1)
@@ -79,10 +78,6 @@ def split_name(name: str) -> tuple[str, str]:
     """Splits a name after its last dot or slash."""
     position = max(name.rfind("."), name.rfind("/")) + 1
     return name[:position], name[position:]
-
-
-def _is_rng_state(x: Any) -> bool:
-    return isinstance(x, nnx.RngState)
 
 
 def _find_aliases(name: str, shared: Sequence[Sequence[str]]) -> tuple[str, ...]:

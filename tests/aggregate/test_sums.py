@@ -2,7 +2,6 @@
 
 import jax
 import numpy as np
-import pytest
 
 from jdml.aggregate.sums import sum_terms
 from jdml.sharding import collectives, make_mesh

@@ -20,13 +20,7 @@ from jdml.compiler.gradient_passes.auto_sharding.traffic import total_bytes
 from jdml.sharding import ASYNCHRONOUS_ON_GPU, collectives, jit_step
 from jdml.sharding.programs.gpus import FAST_COMPILE_OPTIONS
 from jdml.sharding.programs.memory import peak_bytes
-from tests.gpu.programs import (
-    calls_of,
-    compile_quickly,
-    gpu_mesh,
-    not_donated,
-    repeated_waits,
-)
+from tests.gpu.programs import calls_of, compile_quickly, gpu_mesh, not_donated, repeated_waits
 
 pytestmark = pytest.mark.slow
 

@@ -11,13 +11,7 @@ from jdml.compiler.costs.algorithm import parse_algorithm
 from jdml.plan import Case, Compiled, Layout, parse_topology
 from jdml.plan.report.tables import compiled_bytes_by_axis, predicted_bytes_by_axis
 from jdml.sharding import collectives, launches
-from tests.gpu.programs import (
-    SMALL,
-    compile_quickly,
-    decoder_step,
-    not_donated,
-    planned_step,
-)
+from tests.gpu.programs import SMALL, compile_quickly, decoder_step, not_donated, planned_step
 from tests.support.marks import slow
 
 ULYSSES = {"attention": "ulysses", "flatten_tokens": False}

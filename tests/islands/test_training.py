@@ -12,12 +12,7 @@ import pytest
 from rich.console import Console
 
 from jdml import __version__, islands
-from jdml.aggregate import (
-    average_params,
-    mean_gradients,
-    sparse_loco,
-    streaming_diloco,
-)
+from jdml.aggregate import average_params, mean_gradients, sparse_loco, streaming_diloco
 from jdml.communicate import codecs, error_feedback
 from jdml.islands import Island, dense, sparse
 from jdml.islands.inspection.status import status

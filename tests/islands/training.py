@@ -9,9 +9,7 @@ import optax
 from rich.console import Console
 
 from jdml import islands
-from jdml.aggregate import (
-    mean_gradients,
-)
+from jdml.aggregate import mean_gradients
 from jdml.islands import Island
 from jdml.sharding import make_mesh
 from jdml.train import make_step

@@ -15,14 +15,7 @@ from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from jdml.models import Transformer, TransformerConfig, next_token_loss
-from jdml.sharding import (
-    collectives,
-    make_mesh,
-    presets,
-    shardings,
-    specs,
-    use_rules,
-)
+from jdml.sharding import collectives, make_mesh, presets, shardings, specs, use_rules
 
 LAYERS, BATCH, SEQ, EMBED, VOCAB = 3, 4, 24, 16, 96
 LLAMA = TransformerConfig(

@@ -17,13 +17,7 @@ from flax import nnx
 
 from jdml.sharding import no_mesh
 from jdml.sharding.paths import leaves_with_paths
-from tests.one_device.divisions import (
-    as_given,
-    divided,
-    loss_of,
-    model_of,
-    refusals,
-)
+from tests.one_device.divisions import as_given, divided, loss_of, model_of, refusals
 from tests.one_device.draws import draw_batch, draw_case
 
 # Gemma 3 in int8, Qwen3.5 and Gemma 4 in pipelines, with FSDP and tensor parallelism.

@@ -8,14 +8,7 @@ import pytest
 from jdml.models.linear import LinearProblem, l1, l1_ball, l2, squared
 from jdml.models.linear.losses import poisson
 from jdml.models.linear.penalties import box, none
-from jdml.optimize import (
-    accelerated,
-    frank_wolfe,
-    gradient_descent,
-    projected,
-    proximal,
-    solve,
-)
+from jdml.optimize import accelerated, frank_wolfe, gradient_descent, projected, proximal, solve
 from jdml.optimize.descent import point
 from jdml.optimize.first_order.gradient_descent import RAISE, descend, first_bound
 

@@ -21,15 +21,7 @@ from jdml.models.linear import (
 )
 from jdml.models.linear.losses import poisson
 from jdml.models.linear.penalties import box, none
-from jdml.optimize import (
-    coordinate_descent,
-    proximal,
-    quasi_newton,
-    saga,
-    sgd,
-    solve,
-    svrg,
-)
+from jdml.optimize import coordinate_descent, proximal, quasi_newton, saga, sgd, solve, svrg
 from jdml.optimize.stochastic import batch
 from tests.support.as_for_gpus import as_for_gpus
 from tests.support.marks import slow

@@ -11,9 +11,7 @@ from flax import nnx
 from jdml.models import load_pretrained
 from jdml.sharding import make_mesh, presets
 from tests.recipes.finetune_runs import losses, run, run_here
-from tests.recipes.trained_runs import (
-    use_devices,
-)
+from tests.recipes.trained_runs import use_devices
 from tests.support.pretrained_folder import write_model
 
 

@@ -23,11 +23,7 @@ from jdml.recipes.pretrain import PretrainOptions
 from jdml.text import Batches
 from jdml.train import STOPPED
 from jdml.train.running.recovery import NotFiniteError, Rollback
-from tests.recipes.trained_runs import (
-    TEXT,
-    pretrained,
-    use_devices,
-)
+from tests.recipes.trained_runs import TEXT, pretrained, use_devices
 from tests.support.compiling import child_environment
 from tests.support.pretrained_folder import write_model
 from tests.support.waiting import PATIENCE

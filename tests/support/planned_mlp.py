@@ -3,10 +3,7 @@
 import jax
 import jax.numpy as jnp
 
-from jdml.plan import (
-    LossCase,
-    parse_topology,
-)
+from jdml.plan import LossCase, parse_topology
 
 LAYERS, WIDTH, HIDDEN = 4, 256, 1024
 

@@ -13,8 +13,6 @@ from jdml.communicate.error_feedback import ErrorFeedback
 from jdml.sharding.constrain import is_axis_bound
 from jdml.sharding.paths import leaves_with_paths
 
-__all__ = ["check_names", "check_codec", "check_call"]
-
 
 def check_names(name: str, axis: Axis) -> None:
     """Raises ``ValueError`` unless ``axis`` is a name or a tuple of different names."""

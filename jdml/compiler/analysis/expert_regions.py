@@ -29,11 +29,7 @@ from jax.extend.core import JaxprEqn, Var
 
 from jdml.compiler.analysis.ragged import GROUP, GROUPED_DOT, ROW
 from jdml.compiler.analysis.row_wise import find_row_use
-from jdml.tracing.dataflow import (
-    collect_outputs,
-    filter_variables,
-    find_needed_equations,
-)
+from jdml.tracing.dataflow import collect_outputs, filter_variables, find_needed_equations
 from jdml.tracing.primitives import (
     CUSTOM_DERIVATIVES,
     OpKind,

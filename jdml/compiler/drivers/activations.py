@@ -36,13 +36,9 @@ from jdml.compiler.gradient_passes.auto_sharding.positions.constraints import Po
 from jdml.compiler.gradient_passes.auto_sharding.positions.dims import Positions
 from jdml.compiler.gradient_passes.auto_sharding.positions.search import find_positions
 from jdml.compiler.gradient_passes.auto_sharding.shared_buffers import describe_replicated_buffer
-from jdml.compiler.gradient_passes.partial_gradients.passes import (
-    InputShardings,
-)
+from jdml.compiler.gradient_passes.partial_gradients.passes import InputShardings
 from jdml.compiler.gradient_passes.quantized_fsdp.costs import find_cheapest_partitioning
-from jdml.compiler.gradient_passes.xla_workarounds.rewrite import (
-    needs_workarounds,
-)
+from jdml.compiler.gradient_passes.xla_workarounds.rewrite import needs_workarounds
 from jdml.compiler.passes import GradientSettings, run_gradient_passes
 from jdml.runtime.warn import log_once_per_job, warn_once_per_job
 from jdml.runtime.warning_categories import PerformanceWarning

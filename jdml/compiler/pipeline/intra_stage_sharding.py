@@ -37,9 +37,7 @@ from jdml.compiler.gradient_passes.auto_sharding.constraint_writer import (
 )
 from jdml.compiler.gradient_passes.auto_sharding.placement import ArrayPlacement
 from jdml.compiler.gradient_passes.auto_sharding.sequence_parallel import MODEL, SequenceParallelism
-from jdml.compiler.gradient_passes.partial_gradients.passes import (
-    InputShardings,
-)
+from jdml.compiler.gradient_passes.partial_gradients.passes import InputShardings
 from jdml.compiler.passes import GradientSettings, run_gradient_passes
 from jdml.compiler.stages.staged_loss import IntraStageShardings
 from jdml.sharding.constrain import automatic_axes, manual_axes, remove_spec_axes

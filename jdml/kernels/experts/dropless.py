@@ -35,13 +35,7 @@ from jdml.kernels.experts.batched import blocks_of, in_blocks
 from jdml.kernels.experts.kernels import Kernels
 from jdml.kernels.experts.layout import ExpertAxes, expert_axes, weighted
 from jdml.kernels.experts.placed import PlacedRounds, sizes_of
-from jdml.kernels.experts.products import (
-    dtype_of_sums,
-    group_sizes,
-    grouped,
-    product,
-    sorted_ranks,
-)
+from jdml.kernels.experts.products import dtype_of_sums, group_sizes, grouped, product, sorted_ranks
 from jdml.kernels.experts.routing import Routing
 from jdml.kernels.experts.rows import RowMapping, collect, places_of, spread
 from jdml.sharding.operations.region import unify_varying_axes, varying_axes

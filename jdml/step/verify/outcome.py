@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
+from jdml.communicate.codecs.base import finite
 from jdml.sharding.multihost.arrays import is_key
 
 _MIN_GRADIENT_SCALE = 0.01
@@ -152,12 +153,8 @@ def _relative_error(
     x, y = _upcast(x), _upcast(y)
     excess = jnp.maximum(jnp.abs(x - y) - slack - epsilon * jnp.abs(y), 0)
     error = _squared_norm(jnp.where((x == y) | (jnp.isnan(x) & jnp.isnan(y)), 0, excess))
-    change = y if old is None else y - _zero_non_finite(_upcast(old))
-    return jnp.where(error == 0, 0, jnp.sqrt(error / _squared_norm(_zero_non_finite(change))))
-
-
-def _zero_non_finite(x: jax.Array) -> jax.Array:
-    return jnp.where(jnp.isfinite(x), x, 0)
+    change = y if old is None else y - finite(_upcast(old))
+    return jnp.where(error == 0, 0, jnp.sqrt(error / _squared_norm(finite(change))))
 
 
 def _upcast(x: jax.Array) -> jax.Array:

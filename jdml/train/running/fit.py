@@ -19,12 +19,7 @@ from jdml.train.running.loop import TrainingLoop
 from jdml.train.running.positions import DataProgress
 from jdml.train.running.recovery import IfNotFinite
 from jdml.train.running.resuming import resume_data
-from jdml.train.running.settings import (
-    EvalSettings,
-    MonitorSettings,
-    SaveSettings,
-    StepHook,
-)
+from jdml.train.running.settings import EvalSettings, MonitorSettings, SaveSettings, StepHook
 from jdml.train.saving.checkpointer import Checkpointer
 from jdml.train.state import TrainState
 from jdml.train.step.make import TrainStep

@@ -26,10 +26,7 @@ from jdml.train.running.batch_arrays import as_arrays
 from jdml.train.running.batch_sizes import get_sizes
 from jdml.train.running.epoch_reader import EpochReader, PeekedBatch
 from jdml.train.running.numbered_batches import NumberedBatches, check_batch_function
-from jdml.train.running.sources import (
-    BatchFingerprint,
-    is_list,
-)
+from jdml.train.running.sources import BatchFingerprint, is_list
 from jdml.train.saving.pack import pack, unpack
 
 FORMAT = "jdml.loader.2"

@@ -9,11 +9,10 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-from flax import nnx
 
 from jdml._checks import abridged
 from jdml._typing import PyTree
-from jdml.sharding.paths import leaves_with_paths
+from jdml.sharding.paths import is_rng_state, leaves_with_paths
 from jdml.train.step.moving_average import MovingAverage
 from jdml.train.step.step_number import STEP
 from jdml.train.task.loss_call import LossCall, LossExtras
@@ -46,8 +45,8 @@ class StateLayout:
         self._shapes = state
         self.is_dict = average is not None or call.takes_step
         self.stores_state = bool(jax.tree.leaves(state)) and not is_private
-        named = leaves_with_paths(state, is_leaf=_is_random_stream)
-        self.state_paths = [path for path, x in named if not _is_random_stream(x)]
+        named = leaves_with_paths(state, is_leaf=is_rng_state)
+        self.state_paths = [path for path, x in named if not is_rng_state(x)]
         if call.takes_average and average is None:
             raise ValueError(
                 "Trainer: loss_fn takes ema_model, but there is no moving average; pass "
@@ -122,10 +121,6 @@ class StateLayout:
         if self.average is None:
             return params, self.unwrap_state(model_state)
         return self.average.current_average(params, model_state)
-
-
-def _is_random_stream(x: Any) -> bool:
-    return isinstance(x, nnx.RngState)
 
 
 def _make_rng_streams(shapes: PyTree, key: jax.Array | None) -> PyTree:

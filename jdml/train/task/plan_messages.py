@@ -14,11 +14,7 @@ from jdml.compiler.fallback import describe_fallback
 from jdml.compiler.gradient_passes.auto_sharding.explain import explain_specs
 from jdml.compiler.planning.codec import describe_codec
 from jdml.compiler.planning.network import describe_network
-from jdml.compiler.reports.messages import (
-    describe_mesh,
-    describe_rewrites,
-    describe_unused_fsdp,
-)
+from jdml.compiler.reports.messages import describe_mesh, describe_rewrites, describe_unused_fsdp
 from jdml.compiler.reports.unrolled_layers import describe_unrolled_layers
 from jdml.sharding.constrain import remove_spec_axes
 from jdml.sharding.mesh import WORKERS

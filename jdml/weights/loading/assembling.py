@@ -12,15 +12,10 @@ from typing import NamedTuple, NoReturn
 import numpy as np
 
 from jdml._checks import abridged
+from jdml.tracing.constant_folding import resize_dim
 from jdml.weight_files.tensor_layout import Stored
 from jdml.weights.assembly import Assembly, Fusion, LayerIndex, Piece, without_dims
-from jdml.weights.grouping import (
-    FusedName,
-    StackedAxis,
-    find_parts,
-    insert_numbers,
-    remove_numbers,
-)
+from jdml.weights.grouping import FusedName, StackedAxis, find_parts, insert_numbers, remove_numbers
 from jdml.weights.loading.source import TensorInfo
 from jdml.weights.translation import TensorTranslation, find_stored_layout, selects
 
@@ -249,7 +244,7 @@ class Assembler:
             if len({(len(shape), without_dims(shape, [dim])) for shape in shapes}) > 1:
                 continue
             sizes = tuple(shape[dim] for shape in shapes)
-            if stored := self._find_layout(names, _resized(shapes[0], dim, sum(sizes)), wanted):
+            if stored := self._find_layout(names, resize_dim(shapes[0], dim, sum(sizes)), wanted):
                 found.append((stored, Fusion(dim, sizes, fused.num_groups)))
         if not found:
             return None
@@ -281,7 +276,7 @@ class Assembler:
         for dim, size in enumerate(shape):
             sizes = [math.prod(x) * size // max(math.prod(shape), 1) for x in wanted.values()]
             layouts = {
-                part: self._find_layout([part, *names[1:]], _resized(shape, dim, n), wanted[part])
+                part: self._find_layout([part, *names[1:]], resize_dim(shape, dim, n), wanted[part])
                 for part, n in zip(fused.parts, sizes, strict=True)
             }
             if (stored := layouts[names[0]]) and all(layouts.values()):
@@ -309,7 +304,3 @@ class Assembler:
 
     def _refuse(self, message: str) -> NoReturn:
         raise ValueError(f"{self._translation.caller}: {message}")
-
-
-def _resized(shape: Shape, dim: int, size: int) -> Shape:
-    return *shape[:dim], size, *shape[dim + 1 :]

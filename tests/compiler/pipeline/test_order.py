@@ -8,13 +8,7 @@ import numpy as np
 import pytest
 
 from jdml.compiler.pipeline.schedule import get_dependencies
-from jdml.partition.pipeline import (
-    interleaved,
-    one_f_one_b,
-    pipeline,
-    simulate,
-    zero_bubble,
-)
+from jdml.partition.pipeline import interleaved, one_f_one_b, pipeline, simulate, zero_bubble
 from tests.compiler.pipeline.model import mesh_of
 
 NUM_STAGES, MICRO_BATCHES = 4, 8

@@ -8,9 +8,7 @@ from jax.sharding import PartitionSpec as P
 
 from jdml.kernels.experts import Kernels
 from jdml.sharding import make_mesh, presets, use_rules
-from tests.kernels.experts.problem import (
-    gradients_of,
-)
+from tests.kernels.experts.problem import gradients_of
 from tests.support.sharded import assert_split, assert_work_split
 
 RULES = presets.expert_parallel(presets.tensor())

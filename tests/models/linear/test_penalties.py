@@ -7,15 +7,7 @@ import jax
 import numpy as np
 import pytest
 
-from jdml.models.linear.penalties import (
-    box,
-    elastic_net,
-    l1,
-    l1_ball,
-    l2,
-    non_negative,
-    none,
-)
+from jdml.models.linear.penalties import box, elastic_net, l1, l1_ball, l2, non_negative, none
 
 PENALTIES = [none(), l2(0.7), l1(0.4), elastic_net(0.3, 0.5)]
 CONSTRAINTS = [box(-0.5, 0.8), non_negative(), l1_ball(1.1)]

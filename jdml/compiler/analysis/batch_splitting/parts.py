@@ -46,14 +46,7 @@ from jdml.tracing.linearity import find_affine_operands
 from jdml.tracing.primitives import OpKind, get_named_axes, get_op_kind, get_primitive_name
 from jdml.tracing.scopes import BALANCE_SCOPE, UNCHECKED_SCOPE
 from jdml.tracing.signature import is_prng_key
-from jdml.tracing.walk import (
-    Atom,
-    get_bodies,
-    get_name_stack,
-    get_scan_counts,
-    get_shape,
-    is_float,
-)
+from jdml.tracing.walk import Atom, get_bodies, get_name_stack, get_scan_counts, get_shape, is_float
 
 LOCAL_INDICES: Labels = frozenset({"integers that count from the start of the part"})
 _WORKER_INDEX: Labels = frozenset({"integers from axis_index"})

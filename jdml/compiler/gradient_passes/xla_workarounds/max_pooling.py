@@ -12,11 +12,7 @@ import jax.numpy as jnp
 from jax.extend.core import JaxprEqn
 from jax.sharding import Mesh
 
-from jdml.compiler.gradient_passes.xla_workarounds.halos import (
-    WindowedDim,
-    fill_padding,
-    read_rows,
-)
+from jdml.compiler.gradient_passes.xla_workarounds.halos import WindowedDim, fill_padding, read_rows
 from jdml.compiler.gradient_passes.xla_workarounds.manual_ops import (
     map_over_shards,
     pad_to_divisible,

@@ -64,9 +64,7 @@ from jdml.compiler.gradient_passes.xla_workarounds.moves import (
     replace_move,
 )
 from jdml.compiler.gradient_passes.xla_workarounds.pallas_kernels import replace_pallas_call
-from jdml.compiler.gradient_passes.xla_workarounds.partitioned_calls import (
-    replace_partitioned_call,
-)
+from jdml.compiler.gradient_passes.xla_workarounds.partitioned_calls import replace_partitioned_call
 from jdml.compiler.gradient_passes.xla_workarounds.rotations import (
     Rotation,
     find_rotations,

@@ -28,10 +28,7 @@ from jax.extend.core import JaxprEqn, Var
 
 from jdml._typing import PyTree
 from jdml.compiler.analysis.batch_splitting.derivatives import split_with_derivatives
-from jdml.compiler.analysis.batch_splitting.forms import (
-    BatchChunk,
-    SplitDim,
-)
+from jdml.compiler.analysis.batch_splitting.forms import BatchChunk, SplitDim
 from jdml.compiler.analysis.batch_splitting.nonlinear_rules import (
     FROM_WEIGHTS,
     NonlinearRule,

@@ -11,11 +11,10 @@ from typing import Any, NamedTuple
 
 import jax
 import numpy as np
-from flax import nnx
 
 from jdml._typing import PyTree
 from jdml.sharding.multihost.arrays import is_key
-from jdml.sharding.paths import as_pytree
+from jdml.sharding.paths import as_pytree, is_rng_state
 from jdml.step.capture.model_structure import ModelStructure
 from jdml.train.task.loss_call import LossExtras
 from jdml.train.task.pure_loss import ModelLoss
@@ -74,12 +73,8 @@ def _run_with_streams(
 
 def _find_streams(state: PyTree) -> dict[Any, jax.Array]:
     """Returns the random keys and the counters of NNX's ``Rngs`` in a model's state, by path."""
-
-    def is_stream(x: Any) -> bool:
-        return isinstance(x, nnx.RngState)
-
     streams = jax.tree.map(
-        lambda x: x if is_stream(x) or is_key(x) else None, state, is_leaf=is_stream
+        lambda x: x if is_rng_state(x) or is_key(x) else None, state, is_leaf=is_rng_state
     )
     return dict(jax.tree.leaves_with_path(streams))
 
