@@ -22,6 +22,8 @@ import jax.numpy as jnp
 
 from jdml._typing import PyTree
 from jdml.aggregate.sums import sum_terms
+from jdml.communicate.transport import Axis
+from jdml.communicate.wire import claim_equal
 
 RATIO = 10.0
 """The penalty changes if one relative residual is more than this many times the other one."""
@@ -39,41 +41,47 @@ METRICS = (
 class RoundSums(NamedTuple):
     """Sums over all elements after a round, of one worker or of all workers.
 
+    The last four are the same on all workers, so they are not sent.
+
     Attributes:
-      count: The number of workers that have ended a round.
       primal: ``|x - z|²``.
       x: ``|x|²``.
       dual: ``|u|²``.
-      z: ``|z|²``.
-      moved: ``|z - z_old|²``.
       spread: ``|x - z|²``, without the elements of z that have not moved. Where a constraint holds
         z in place, even noise would seem to keep the workers apart.
+      z: ``|z|²``.
+      moved: ``|z - z_old|²``.
       shift: The sum of ``z - z_old``. Its sign alternates if z oscillates.
+      ended: The number of workers that have ended a round.
     """
 
-    count: jax.Array
     primal: jax.Array
     x: jax.Array
     dual: jax.Array
+    spread: jax.Array
     z: jax.Array
     moved: jax.Array
-    spread: jax.Array
     shift: jax.Array
+    ended: jax.Array
 
 
 def sum_round(x: PyTree, z: PyTree, dual: PyTree, z_old: PyTree) -> jax.Array:
     """Returns one worker's :class:`RoundSums`, as an f32 vector."""
-    sums = sum_terms(_round_terms, len(RoundSums._fields) - 1, x, z, dual, z_old)
-    return jnp.append(jnp.float32(1), sums)
+    return jnp.append(sum_terms(_round_terms, len(RoundSums._fields) - 1, x, z, dual, z_old), 1)
 
 
 def _round_terms(
     x: jax.Array, z: jax.Array, dual: jax.Array, z_old: jax.Array
 ) -> tuple[jax.Array, ...]:
     primal = _square_distance(x, z)
-    norms = map(_square_distance, (x, dual, z))
-    spread = jnp.where(z == z_old, 0, primal)
-    return primal, *norms, _square_distance(z, z_old), spread, z - z_old
+    own = primal, _square_distance(x), _square_distance(dual), jnp.where(z == z_old, 0, primal)
+    return *own, _square_distance(z), _square_distance(z, z_old), z - z_old
+
+
+def get_totals(means: jax.Array, own: jax.Array, axis: Axis) -> RoundSums:
+    """Returns the sums over all workers, given the means of the first ones of a worker's sums."""
+    shared = claim_equal(own[len(means) :], axis)
+    return RoundSums(*jax.lax.axis_size(axis) * jnp.append(means, shared))
 
 
 def compute_residuals(
@@ -88,7 +96,7 @@ def compute_residuals(
     floor = math.sqrt(num_elements) * absolute
     primal_tolerance = floor + relative * jnp.sqrt(jnp.maximum(totals.x, totals.z))
     dual_tolerance = floor + relative * rho * jnp.sqrt(totals.dual)
-    converged = (totals.count > 0) & (primal <= primal_tolerance) & (dual <= dual_tolerance)
+    converged = (totals.ended > 0) & (primal <= primal_tolerance) & (dual <= dual_tolerance)
     return {
         "admm_primal": primal,
         "admm_primal_tolerance": primal_tolerance,

@@ -26,6 +26,7 @@ from jdml.aggregate.admm_residuals import (
     METRICS,
     RoundSums,
     compute_residuals,
+    get_totals,
     penalty_factor,
     sum_round,
 )
@@ -261,7 +262,8 @@ def consensus_admm(
     ) -> ConsensusADMMState:
         """Ends a round with one exchange: updates z, then rho, the dual and the metrics."""
         num_workers = jax.lax.axis_size(axis)
-        x, own_sums = local.x, state.round_sums
+        num_sent = 3 if state.chosen is None else 4  # only the choice of rho needs the spread
+        x, own_sums = local.x, state.round_sums[:num_sent]
         if state.chosen is not None:
             # On GPUs, a kernel that also computed these sums could not update x in place.
             local = jax.lax.optimization_barrier(local)
@@ -269,13 +271,13 @@ def consensus_admm(
             # This barrier frees the gradients and the updates before the exchange needs memory.
             x, own_sums = jax.lax.optimization_barrier((local.x, jnp.append(own_sums, rate_sums)))
         cargo = PiggybackedMetrics(mark_varying(own_sums, axis), axis)
-        wire = dataclasses.replace(wire, cargo=cargo)
+        wire = dataclasses.replace(wire, cargo=None if adaptive else cargo)
         distance = find_distance(state, x)
         mean, residual = exchange_mean(
             distance, state.residual, axis, codec, topology, wire, is_round=every != 1
         )
-        last_sums, rate_sums = jnp.split(num_workers * cargo.means(), [len(state.round_sums)])
-        totals = RoundSums(*last_sums)
+        means, rate_means = jnp.split(cargo.means(), [num_sent])
+        totals = get_totals(means, state.round_sums, axis)
         z = move_consensus(state.z, mean, state.rho, num_workers)
         # Neither prox nor a codec's error may change what the inner optimizer freezes.
         z = jax.tree.map(lambda keep, old, new: old if keep else new, frozen, state.z, z)
@@ -284,7 +286,7 @@ def consensus_admm(
         keep = add = jnp.ones_like(state.rho)
         if chosen is not None:
             new_rho, chosen = choose_penalty(
-                chosen, state.rho, rate_sums, totals, int(every), num_workers
+                chosen, state.rho, num_workers * rate_means, totals, int(every), num_workers
             )
             # Rescale the old dual to preserve rho * u. This round's increment uses the smaller rho.
             # The old one is far too large if the learning rate has jumped, and a larger one than
@@ -301,7 +303,7 @@ def consensus_admm(
         is_negative = claim_equal(round_sums.max() < 0, axis)
         z = jax.tree.map(functools.partial(jnp.where, is_negative, 0), z)
         if adaptive:
-            totals = RoundSums(*jax.lax.psum(round_sums, axis))
+            totals = get_totals(jax.lax.pmean(round_sums[:num_sent], axis), round_sums, axis)
         num_elements = num_workers * optax.tree.size(z)
         metrics = compute_residuals(
             totals, state.rho, num_elements, absolute_tolerance, relative_tolerance

@@ -11,8 +11,8 @@ from jdml.communicate.branch import is_one_cpu_device
 from jdml.communicate.buckets import group_into_buckets
 from jdml.communicate.wire import mark_varying, varying_axes
 
-_MIN_ELEMENTS = 1 << 16
-"""Smaller terms stay in the cache, so they gain nothing from being summed together."""
+_VECTOR_ELEMENTS = 1 << 16
+"""The terms of a joined vector of this length stay in the cache."""
 
 _MAX_JOINED_ELEMENTS = 1 << 12
 """Copying a larger leaf into a shared vector would cost more than its own kernels."""
@@ -49,7 +49,7 @@ def _join_small(operands: Sequence[_Operands]) -> list[_Operands]:
     kinds = [tuple((x.dtype, varying_axes(x)) for x in leaves) for leaves in small]
     sizes = [leaves[0].size for leaves in small]
     joined = []
-    for members in group_into_buckets(kinds, sizes, _MIN_ELEMENTS):
+    for members in group_into_buckets(kinds, sizes, _VECTOR_ELEMENTS):
         joined.append(jax.tree.map(_concatenate, *(small[i] for i in members)))
     return large + joined
 
@@ -65,7 +65,7 @@ def _sum_each(terms: Sequence[jax.Array]) -> jax.Array:
     terms, shape = [x.astype(jnp.float32) for x in terms], terms[0].shape
     # XLA's CPU backend stores each term in memory before it sums it, unless a single reduction has
     # several operands. Along a sharded dim, that would need a collective for the sums of all rows.
-    if terms[0].size >= _MIN_ELEMENTS and shape[-1] in _ROW_LENGTHS and is_one_cpu_device():
+    if len(shape) > 1 and shape[-1] in _ROW_LENGTHS and is_one_cpu_device():
         axes = tuple(sorted(frozenset[str]().union(*map(varying_axes, terms))))
         terms, zeros = mark_varying((terms, [np.float32(0)] * len(terms)), axes)
         terms = jax.lax.reduce(terms, zeros, _add_pairs, dimensions=(len(shape) - 1,))

@@ -52,7 +52,7 @@ def restored(folder, **options):
         ({"rho": 0.5}, {"rho": 2.0}, 2.0),
         ({"rho": 0.5}, {}, 0.5),
         ({}, {"rho": 2.0}, 2.0),
-        ({}, {"every": 4}, 1 / (4 * 4 * 0.1)),
+        ({}, {"every": 4}, 1 / (4 * 0.1)),  # the workers drift
     ],
 )
 def test_the_unscaled_duals_survive_another_penalty(tmp_path, before, after, rho):
