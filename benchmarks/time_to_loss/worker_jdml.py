@@ -100,7 +100,7 @@ class Worker(Contender):
                     plot=False,  # it would be drawn after the clock has stopped
                 )
             except NotFiniteError:  # tuning tries learning rates that are too high
-                run.validate(trainer.step_number, lambda: np.nan)
+                run.validate(len(batches), lambda: np.nan)
             all_gather(None, "the end of the run")
 
     def step_seconds(self) -> float:

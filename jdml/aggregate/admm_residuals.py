@@ -39,18 +39,13 @@ METRICS = (
 
 
 class RoundSums(NamedTuple):
-    """Sums over all elements after a round, of one worker or of all workers.
-
-    The last four are the same on all workers, so they are not sent.
+    """Sums over all elements after a round, of one worker or of all. Only the first four differ.
 
     Attributes:
-      primal: ``|x - z|²``.
-      x: ``|x|²``.
-      dual: ``|u|²``.
+      primal, x, dual: ``|x - z|²``, ``|x|²`` and ``|u|²``.
       spread: ``|x - z|²``, without the elements of z that have not moved. Where a constraint holds
         z in place, even noise would seem to keep the workers apart.
-      z: ``|z|²``.
-      moved: ``|z - z_old|²``.
+      z, moved: ``|z|²`` and ``|z - z_old|²``.
       shift: The sum of ``z - z_old``. Its sign alternates if z oscillates.
       ended: The number of workers that have ended a round.
     """

@@ -77,10 +77,7 @@ def migrate_trainer_state(record: Record, paths: Collection[str]) -> Record:
 
 
 def _start_admm_penalty(record: Record, missing: Collection[str]) -> dict[str, float]:
-    """Up to 0.5, ADMM's default penalty was fixed. The automatic one now starts from it.
-
-    Up to 0.11, ADMM chose no over-relaxation, and kept no sums for the next exchange.
-    """
+    """Fills what ADMM lacked: up to 0.5 the automatic penalty, and up to 0.11 its other choices."""
     zeros = "chosen/sizes", "chosen/extra_relaxation", "chosen/shift", "round_sums"
     start = dict.fromkeys(zeros, 0) | {"chosen/factor": 1, "chosen/boost": 1}
     filled: dict[str, float] = {}

@@ -220,8 +220,8 @@ def test_admm_matches_its_reference(kind, codec):
     w, state, sent = train_stacked(tx, MAPS[kind])
     assert_matches(w, admm(2, 0.5, 1.0, 0.0), codec)
     assert (state.z == state.z[0]).all()
-    # A round also sums three scalars for its residuals.
-    assert sent == pytest.approx((1 if codec == "exact" else INT8_SHARE) + 3 / SIZE)
+    # The message also has three scalars for the residuals; with a codec, they are gathered.
+    assert sent == pytest.approx(1 + 3 / SIZE if codec == "exact" else INT8_SHARE + 6 / SIZE)
 
 
 @pytest.mark.slow

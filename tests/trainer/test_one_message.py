@@ -58,6 +58,19 @@ def test_two_workers_send_one_message_with_no_more_bytes(method):
     assert "in one message" in said.getvalue()
 
 
+@pytest.mark.slow
+@pytest.mark.each_value
+@pytest.mark.parametrize(
+    ("options", "num_arrays"),
+    [({}, 1), ({"rho": 1.0}, 1), ({"codec": FOUR_BITS}, 1), ({"adaptive": True}, 2)],
+    ids=["default", "given rho", "int4", "adaptive"],
+)
+def test_a_round_of_admm_sends_its_residuals_with_the_weights(options, num_arrays):
+    trainer, _ = trainer_of(consensus_admm(SGD, "data", every=2, **options), local_steps=True)
+    sent = collectives(trainer.lower().compile(), trainer.mesh)
+    assert sum(len(x.dtypes) if x.kind == "all-reduce" else 1 for x in sent) == num_arrays
+
+
 def with_floats(weights, x):
     y = jnp.tanh(x @ weights["kernel"])
     penalty = 0.01 * jnp.sum(weights["kernel"] ** 2)

@@ -3,6 +3,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
+from jdml.communicate.codecs import block_codes, int8, packing, qsgd
 from jdml.communicate.codecs.packing import cut, join_planes, pack, split_planes, unpack
 
 
@@ -20,6 +21,29 @@ def test_packing_keeps_every_bit_and_makes_no_dim_of_bytes(dtype):
     # On TPU a minor dim of 2 or 4 bytes would be processed element by element; see packing.py.
     shapes = jax.make_jaxpr(lambda p: unpack(pack(p), p))(payload).jaxpr.eqns
     assert not {e.outvars[0].aval.shape[-1] for e in shapes} & {2, 4}
+
+
+@pytest.mark.parametrize("codec", [qsgd(127), int8(scaling="two_sided")], ids=["qsgd", "int8"])
+def test_a_gpu_sends_the_same_bytes_but_cuts_none_from_a_float(codec, monkeypatch):
+    """An H200 stored 255 for the lowest byte of a float that it had just computed."""
+    x = jnp.asarray(np.random.default_rng(0).normal(size=(1, 512)), jnp.float32)
+
+    def send(x):
+        return pack(codec.encode_rows(x, jax.random.key(0)))
+
+    on_cpu = jax.jit(send)(x)
+    for module in (block_codes, packing):
+        monkeypatch.setattr(module, "platform", lambda: "gpu")
+    traced = jax.jit(lambda x: send(x)).trace(x)
+    np.testing.assert_array_equal(traced.lower().compile()(x), on_cpu)
+    bits_of_floats = []
+    for equation in traced.jaxpr.eqns:
+        (first, *_), name = equation.invars or [None], equation.primitive.name
+        has_bits = any(first is bits for bits in bits_of_floats)
+        takes_bits = name == "bitcast_convert_type" and first.aval.dtype == jnp.float32
+        if takes_bits or (has_bits and name in ("and", "shift_left", "reshape")):
+            bits_of_floats += equation.outvars
+        assert not (has_bits and equation.params.get("new_dtype") == jnp.uint8)
 
 
 @pytest.mark.slow
