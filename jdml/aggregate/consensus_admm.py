@@ -399,10 +399,7 @@ def _step(
     return choose("consensus_admm", is_due, branches)
 
 
-# The functions on one leaf are jitted, so that JAX traces and lowers them once for each shape.
-
-
-@jax.jit
+@jax.jit  # JAX traces and lowers these functions on one leaf only once for each shape.
 def _add_penalty(
     rho: jax.Array, share: ArrayLike, g: jax.Array, x: jax.Array, z: jax.Array, u: jax.Array
 ) -> jax.Array:

@@ -21,7 +21,6 @@ import jax.numpy as jnp
 import numpy as np
 import scipy.sparse
 
-from jdml.optimize.one_kernel import element
 from jdml.runtime.aligned_arrays import aligned_zeros
 
 Elementwise = Callable[[jax.Array], jax.Array]
@@ -225,6 +224,11 @@ class AtOnce:
     def add(self, w: jax.Array, number: jax.Array, scale: jax.Array) -> jax.Array:
         columns, values = self.rows.row(number)
         return jnp.asarray(w).at[columns].add(scale * values, mode="promise_in_bounds")
+
+
+def element(v: jax.Array, number: jax.Array) -> jax.Array:
+    """``v[number]``, a scalar; ``number`` must be unsigned and in range."""
+    return jax.lax.dynamic_slice(v, (number,), (1,))[0]
 
 
 def gather(w: jax.Array, places: jax.Array) -> jax.Array:

@@ -48,7 +48,7 @@ def test_fast_networks_need_no_compression_and_slow_ones_all_of_it():
 def test_the_tolerated_loss_excludes_methods():
     setting = Setting(8, 10**8, Link(1e-3, 1e8))
     assert names(rank(setting, 0)) == ["exact"]
-    assert set(names(rank(setting, 0.0025))) == {"exact", "int8"}
+    assert set(names(rank(setting, 0.005))) == {"exact", "int8", "int4, error feedback"}
     assert "local SGD, H=6" in names(rank(setting, 0.1))
 
 
