@@ -25,8 +25,6 @@ Momentum averages out noise, so the ratio underestimates the response to a persi
 the penalty. In that case the updates are also poorly aligned with the latest gradient, and dividing
 by the squared cosine of their angle corrects the ratio. For pure noise and a momentum of 0.9, this
 raises it from 2.3 to about 10 times the learning rate, which is the true value.
-
-The consensus is over-relaxed while the workers move together and it does not oscillate.
 """
 
 from typing import NamedTuple
@@ -73,9 +71,10 @@ class ChosenPenaltyState(NamedTuple):
     extra_relaxation: jax.Array
     shift: jax.Array
 
-    @property
-    def explicit_share(self) -> jax.Array:
+    def explicit_share(self, has_momentum: bool) -> jax.Array:
         """The part of ρ that the local problem gets as a penalty."""
+        if has_momentum:  # It delays the response to the duals, which then need damping.
+            return (self.factor > 1) / self.boost
         return jnp.maximum(1 - 1 / (PULL * self.factor), 0) / self.boost
 
 
@@ -143,6 +142,7 @@ def choose_penalty(
     boost = jnp.clip(estimate / (PULL * factor * base), 1, MOST_BOOST)
     boost = jnp.where(has_drift & is_known, boost, 1)
 
+    # Over-relax while the workers move together and the consensus does not oscillate.
     noise_share = totals.spread / ((num_workers - 1) * totals.moved)
     may_relax = (noise_share < 1 / 2) & (totals.shift * state.shift > 0) & (factor == 1)
     extra_relaxation = jnp.where(may_relax, MOST_RELAXATION * (1 - 2 * noise_share), 0)

@@ -82,16 +82,13 @@ def get_totals(means: jax.Array, own: jax.Array, axis: Axis) -> RoundSums:
 def compute_residuals(
     totals: RoundSums, rho: jax.Array, num_elements: int, absolute: float, relative: float
 ) -> dict[str, jax.Array]:
-    """Residual norms over all workers, and their tolerances (section 3.3.1 of the reference).
-
-    ``num_elements`` counts the parameters of all workers.
-    """
+    """Residual norms over all workers, and their tolerances (section 3.3.1 of the reference)."""
     primal = jnp.sqrt(totals.primal)
     dual = rho * jnp.sqrt(totals.moved)
     floor = math.sqrt(num_elements) * absolute
     primal_tolerance = floor + relative * jnp.sqrt(jnp.maximum(totals.x, totals.z))
     dual_tolerance = floor + relative * rho * jnp.sqrt(totals.dual)
-    converged = (totals.ended > 0) & (primal <= primal_tolerance) & (dual <= dual_tolerance)
+    converged = (primal <= primal_tolerance) & (dual <= dual_tolerance)
     return {
         "admm_primal": primal,
         "admm_primal_tolerance": primal_tolerance,

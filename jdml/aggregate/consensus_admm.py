@@ -207,7 +207,8 @@ def consensus_admm(
             frozen = find_frozen(inner_update, updates, state.inner, params)
 
         def take_local_step(state: ConsensusADMMState, params: PyTree) -> _LocalStep:
-            share = 1 if state.chosen is None else state.chosen.explicit_share
+            chosen = state.chosen
+            share = chosen.explicit_share(has_momentum(state.inner, params)) if chosen else 1
             add_penalty = functools.partial(_add_penalty, state.rho, share)
             gradients = jax.tree.map(add_penalty, updates, params, state.z, state.dual)
             moves, inner_state = inner_update(gradients, state.inner, params)
@@ -297,9 +298,8 @@ def consensus_admm(
         dual = jax.tree.map(add_to_dual, state.dual, x, z, state.z)
 
         round_sums = sum_round(x, z, dual, state.z)
-        # The sums are the last readers of the old z and x. XLA overwrites these arrays only with
-        # values that depend on the sums; otherwise it copies them in every step between rounds.
-        # The condition is never true.
+        # The condition is never true. XLA overwrites the old z and x only with values that depend
+        # on their last readers, the sums; otherwise it copies them in every step between rounds.
         is_negative = claim_equal(round_sums.max() < 0, axis)
         z = jax.tree.map(functools.partial(jnp.where, is_negative, 0), z)
         if adaptive:
@@ -315,6 +315,7 @@ def consensus_admm(
             factor = jnp.where(metrics["admm_converged"] > 0, 1.0, factor)
             new_rho = state.rho * factor
             dual = jax.tree.map(lambda u: u / factor, dual)
+        metrics = {k: jnp.where(totals.ended > 0, x, state.metrics[k]) for k, x in metrics.items()}
         metrics["admm_rho"] = new_rho
         inner_state = inner.init(x) if restart_inner else local.inner_state
         return ConsensusADMMState(
@@ -325,7 +326,7 @@ def consensus_admm(
         "rho": rho,
         "every": every,
         "prox": prox,
-        "over_relaxation": over_relaxation,
+        "over_relaxation": relaxation,
         "adaptive": adaptive,
         "restart_inner": restart_inner,
         "from_consensus": from_consensus,

@@ -125,6 +125,17 @@ def test_a_penalty_that_keeps_jumping_does_not_amplify_rounding_errors(monkeypat
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("momentum", "share"), [(None, 0), (1e-9, 1)])
+def test_under_drift_only_momentum_gets_the_whole_penalty(momentum, share):
+    """Without that damping, a network with a high constant rate fell back to chance."""
+    tx = consensus_admm(optax.sgd(0.01, momentum), "data", every=8)
+    state = tx.init(jnp.zeros(1))
+    state = state._replace(rho=jnp.float32(2), chosen=state.chosen._replace(factor=jnp.float32(4)))
+    update = jax.vmap(lambda x: tx.update(0 * x, state, x)[0], axis_name="data")
+    np.testing.assert_allclose(update(jnp.array([[1.0], [-1.0]]))[0], -0.02 * share, atol=1e-7)
+
+
+@pytest.mark.slow
 def test_a_learning_rate_near_its_limit_is_not_over_relaxed():
     tx = consensus_admm(optax.sgd(1.9), "data")
     states = run(tx, 100, lambda number, k, w: w - 1)

@@ -59,7 +59,6 @@ def test_two_workers_send_one_message_with_no_more_bytes(method):
 
 
 @pytest.mark.slow
-@pytest.mark.each_value
 @pytest.mark.parametrize(
     ("options", "num_arrays"),
     [({}, 1), ({"rho": 1.0}, 1), ({"codec": FOUR_BITS}, 1), ({"adaptive": True}, 2)],
