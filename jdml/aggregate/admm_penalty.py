@@ -71,9 +71,11 @@ class ChosenPenaltyState(NamedTuple):
     extra_relaxation: jax.Array
     shift: jax.Array
 
-    def explicit_share(self, has_momentum: bool) -> jax.Array:
+    def explicit_share(self, has_trace: bool) -> jax.Array:
         """The part of ρ that the local problem gets as a penalty."""
-        if has_momentum:  # It delays the response to the duals, which then need damping.
+        # SGD's momentum delays the response to the duals, which then need damping. Adam's
+        # normalization bounds that response.
+        if has_trace:
             return (self.factor > 1) / self.boost
         return jnp.maximum(1 - 1 / (PULL * self.factor), 0) / self.boost
 

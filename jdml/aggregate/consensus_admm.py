@@ -207,8 +207,8 @@ def consensus_admm(
             frozen = find_frozen(inner_update, updates, state.inner, params)
 
         def take_local_step(state: ConsensusADMMState, params: PyTree) -> _LocalStep:
-            chosen = state.chosen
-            share = chosen.explicit_share(has_momentum(state.inner, params)) if chosen else 1
+            has_trace = bool(optax.tree.get_all_with_path(state.inner, "trace"))
+            share = state.chosen.explicit_share(has_trace) if state.chosen else 1
             add_penalty = functools.partial(_add_penalty, state.rho, share)
             gradients = jax.tree.map(add_penalty, updates, params, state.z, state.dual)
             moves, inner_state = inner_update(gradients, state.inner, params)
