@@ -68,9 +68,10 @@ def sum_round(x: PyTree, z: PyTree, dual: PyTree, z_old: PyTree) -> jax.Array:
 def _round_terms(
     x: jax.Array, z: jax.Array, dual: jax.Array, z_old: jax.Array
 ) -> tuple[jax.Array, ...]:
-    primal = _square_distance(x, z)
-    own = primal, _square_distance(x), _square_distance(dual), jnp.where(z == z_old, 0, primal)
-    return *own, _square_distance(z), _square_distance(z, z_old), z - z_old
+    # XLA's CPU backend stores a difference that several kernels use, so the signs vary.
+    spread = jnp.where(z == z_old, 0, _square_distance(x, z))
+    own = _square_distance(z, x), _square_distance(x), _square_distance(dual), spread
+    return *own, _square_distance(z), _square_distance(z_old, z), z - z_old
 
 
 def get_totals(means: jax.Array, own: jax.Array, axis: Axis) -> RoundSums:
