@@ -79,17 +79,20 @@ class LocalStepTracker:
 
     def get_independent_groups(self, num_calls: int) -> ProcessGroups | None:
         """Returns the process groups that run the next calls independently; None on an exchange."""
-        if self._forecast is None:
-            return None
-        done = (self._live.number - self._forecast_start) // self._live.step.steps_per_call
-        if done + num_calls > len(self._exchanges):
-            self.update_forecast()
-            done = 0
-        if self._exchanges[done : done + num_calls].any():
+        assert self._forecast is not None
+        if self.count_local_calls(num_calls) < num_calls:
             return None
         if self._local_step_counters is None:
             self._local_step_counters = self._forecast.counters(self._live.read())
         return self._groups
+
+    def count_local_calls(self, num_calls: int) -> int:
+        """Returns how many of the next ``num_calls`` calls come before the first exchange."""
+        done = (self._live.number - self._forecast_start) // self._live.step.steps_per_call
+        if done + num_calls > len(self._exchanges):
+            self.update_forecast()
+            done = 0
+        return int(np.append(self._exchanges[done : done + num_calls], True).argmax())
 
     def count_call(self, batch: PyTree) -> None:
         """Records that the selected program was called with this batch."""

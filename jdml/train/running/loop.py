@@ -11,6 +11,7 @@ signal has arrived, which may have killed a loader's workers, it then returns in
 import contextlib
 import dataclasses
 import functools
+import itertools
 import os
 import signal
 from collections.abc import Callable, Iterator, Sequence
@@ -244,12 +245,13 @@ class TrainingLoop:
         """Trains on ``group`` and those after it, until the run is finished or stopped."""
         live, first_step, name = self.live, self.live.number, self.monitoring.name
         while True:
-            group_start, num_steps = live.number, len(group) * self.step.steps_per_call
+            group_start = live.number
+            num_steps = (len(group) + self._num_late_calls) * self.step.steps_per_call
             status = f"step {group_start + num_steps} of {name}"
             set_status(status, step=True, rare=group_start == first_step)
             hook_stops = self._call_steps(group)
             stop_signal = self._stop_signal()
-            due = self._get_due_actions(group_start, num_steps, bool(stop_signal), hook_stops)
+            due = self._get_due_actions(group_start, bool(stop_signal), hook_stops)
             try:
                 due = self._log_and_check(due)
             except NotFiniteError as error:
@@ -326,9 +328,32 @@ class TrainingLoop:
         return self._feed.may_read_ahead and all(all_gather(self._can_delay_nan_check, "its hooks"))
 
     def _next_group(self, tuner: GroupSizeTuner) -> list[PlacedBatch]:
-        number = self.live.number
-        calls = self._schedule.calls_in_group(number, tuner.calls) if self._runs_in_groups else 1
-        is_last = number + calls * self.step.steps_per_call >= self.num_steps
+        """Reads the next group, except for its *late* calls; see ``round_attachment``."""
+        num_early, num_late = self._plan_group(tuner.calls)
+        group = self._read_batches(num_early)
+        self._num_late_calls = num_late if len(group) == num_early else 0
+        return group
+
+    def _plan_group(self, max_calls: int) -> tuple[int, int]:
+        """Returns the numbers of early and late calls. The first exchange begins the late ones."""
+        if not self._runs_in_groups:
+            return 1, 0
+        if self._local_steps is None or self.step.placer.comparison.attachment is None:
+            return self._schedule.calls_in_group(self.live.number, max_calls), 0
+        # A round's last group is a full one, so that its local steps hide the comparison.
+        last_size = max(max_calls, 2)
+        num_local = self._local_steps.count_local_calls(2 * last_size)
+        before_last = num_local + 1 - last_size
+        max_calls = min(max_calls, before_last) if before_last > 0 else last_size
+        calls = self._schedule.calls_in_group(self.live.number, max_calls)
+        return (num_local, calls - num_local) if 0 < num_local < calls else (calls, 0)
+
+    def _read_late_batches(self) -> Iterator[PlacedBatch]:
+        if self._num_late_calls:
+            yield from self._read_batches(self._num_late_calls)
+
+    def _read_batches(self, calls: int) -> list[PlacedBatch]:
+        is_last = self.live.number + calls * self.step.steps_per_call >= self.num_steps
         group = self._feed.next(calls, is_last, self._local_steps)
         if self.step.placer.comparison.attachment is not None:
             expect_all_gather()  # the next comparison, whose request travels during these steps
@@ -355,10 +380,11 @@ class TrainingLoop:
         """Runs a group of calls and queues their metrics. Returns whether the hook asks to stop."""
         live, programs, logger = self.live, self._programs, self._step_logger
         # Calls on one device run in order. On several CPU devices they would compete for threads.
-        waits = len(group) == 1 or len(self.mesh.local_devices) > 1
+        waits = len(group) + self._num_late_calls == 1 or len(self.mesh.local_devices) > 1
         advance = functools.partial(self._advance, waits=waits, takes_flat=True)
+        batches = itertools.chain(group, self._read_late_batches())
         try:
-            for i, (batch, epoch, is_copy) in enumerate(group):
+            for i, (batch, epoch, is_copy) in enumerate(batches):
                 if not programs.select(batch):
                     live.wait_on_cpus()  # the checks of a new program have collectives
                     with logger.clock_paused():
@@ -420,10 +446,8 @@ class TrainingLoop:
         )
         self._rounds.add(number, metrics)
 
-    def _get_due_actions(
-        self, before: int, num_steps: int, has_signal: bool, hook_stops: bool
-    ) -> DueActions:
-        """Returns the actions due after a group of ``num_steps`` steps that began at ``before``."""
+    def _get_due_actions(self, before: int, has_signal: bool, hook_stops: bool) -> DueActions:
+        """Returns the actions due after a group of steps that began at ``before``."""
         number = self.live.number
         due = self._schedule.due(before, number, has_signal, hook_stops)
         if any(due):
@@ -441,7 +465,7 @@ class TrainingLoop:
             self.step.placer.check_used_batches()
             return True
 
-        if self.saving.by_clock and self._save_clock.is_due_after(num_steps, may_sync):
+        if self.saving.by_clock and self._save_clock.is_due_after(number - before, may_sync):
             due = due._replace(checkpoint=True)
             if self._save_clock.num_due == 1:
                 self.monitoring.log(save_clock.FIRST_SAVE_MESSAGE)

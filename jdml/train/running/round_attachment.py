@@ -5,11 +5,13 @@ step they need the workers' metrics, the clock that decides on checkpoints, and 
 Each of these could cost as many trips over the network as the exchange itself, so they travel with
 the comparison::
 
-    steps 1-19    comparison of batches 1-20,    step 20,     log of      steps 21-39 ...
-    (silent)      with the metrics of 1-19       exchange     steps 1-19
+    devices   steps 1-14   steps 15-19                   step 20,                 steps 21-34 ...
+    host                   comparison of batches 1-20,   exchange   log of 1-14
+                           with the metrics of 1-14
 
-The metrics of step 20 go with the next comparison. Whatever has not arrived in this way, as in a
-job with many processes, is gathered after the step.
+The comparison travels while the devices take the last local steps. The metrics of these and of step
+20 go with the next one. Whatever has not arrived in this way, as in a job with many processes, is
+gathered after the step.
 """
 
 import dataclasses

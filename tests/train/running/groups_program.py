@@ -75,18 +75,35 @@ def check_groups_change_no_bit_and_no_row_but_save_votes():
         assert name == "local" or programs - fewer >= 30
 
 
+class Failing(list):
+    """``BATCHES``, of which process 1 cannot read one."""
+
+    num_workers = 1  # so that it is read ahead
+
+    def __init__(self, unreadable):
+        super().__init__(BATCHES)
+        self.unreadable = unreadable
+
+    def __iter__(self):
+        for number, batch in enumerate(BATCHES):
+            yield batch / np.float32(1 / (1 - ME * (number == self.unreadable)))
+
+
 def check_all_save_the_steps_before_the_data_of_one_fails_and_resume_with_other_groups():
-    class Failing(list):
-        num_workers = 1  # so that it is read ahead
-
-        def __iter__(self):
-            for number, batch in enumerate(BATCHES):
-                yield batch / np.float32(1 / (1 - ME * (number == 13)))
-
     with pytest.raises([ValueError, ZeroDivisionError][ME], match="division by zero"):
-        run("failed", 8, Failing(BATCHES))
+        run("failed", 8, Failing(13))
     assert saved_steps("failed") == [13]
     assert run("failed", 3)[:2] == run("whole", 1)[:2]
+
+
+def check_the_data_may_fail_before_at_and_after_the_end_of_a_round():
+    expected = run("undisturbed", 1, made=LOCAL)[0]
+    # Batch 23 ends a round. The local steps of 20 to 22 are read together, and none starts.
+    for number, num_saved in {22: 20, 23: 23, 24: 24}.items():
+        with pytest.raises([ValueError, ZeroDivisionError][ME], match="division by zero"):
+            run(f"failed {number}", 4, Failing(number), made=LOCAL)
+        assert saved_steps(f"failed {number}") == [num_saved]
+        assert run(f"failed {number}", 4, made=LOCAL)[0] == expected
 
 
 def check_local_steps_are_saved_if_the_data_of_all_ends_within_a_group():

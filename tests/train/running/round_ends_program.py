@@ -20,6 +20,8 @@ from jdml import aggregate, train
 from jdml.runtime import messages, order, vote
 from jdml.train.monitor import progress, step_logger
 from jdml.train.running import call_groups, loop, save_clock
+from jdml.train.running.live_state import LiveState
+from jdml.train.running.round_attachment import RoundAttachment
 from jdml.train.step.local_metrics import LocalMetrics
 
 ME, NUM_PROCESSES = jdml.initialize()
@@ -109,10 +111,26 @@ def check_a_round_has_one_message_and_the_log_of_separate_ones():
     np.testing.assert_allclose([row["row"] for row in rows], first_rows.mean(0), rtol=1e-6)
 
 
-def check_groups_need_no_message_for_their_size():
-    rows, events = waits_in_rounds(LOCAL, BATCHES)
-    # Each is sent before the round's last group, which has two steps.
-    assert events == [(step, "message") for step in (22, 34, 46, 58)], events
+def check_the_message_travels_during_the_last_group_and_carries_its_size():
+    awaited, at_messages = [0], []
+    wait, write = LiveState.wait_on_cpus, RoundAttachment.write
+
+    def recorded_wait(live, *args, **options):
+        awaited.append(live.number)
+        wait(live, *args, **options)
+
+    def recorded_write(attachment):
+        at_messages.append(awaited[-1])
+        return write(attachment)
+
+    with (
+        mock.patch.object(LiveState, "wait_on_cpus", recorded_wait),
+        mock.patch.object(RoundAttachment, "write", recorded_write),
+    ):
+        rows, events = waits_in_rounds(LOCAL, BATCHES)
+    assert events == [(step, "message") for step in (23, 35, 47, 59)], events
+    # The host has not waited for the four steps before a message, once it knows the group size.
+    assert at_messages[-4:-1] == [31, 43, 55], at_messages
     expected = fit(LOCAL, BATCHES.__getitem__)
     assert [row | {"epoch": 0} for row in rows] == [row | {"epoch": 0} for row in expected]
 
