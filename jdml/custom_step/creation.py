@@ -35,6 +35,7 @@ from jdml.sharding.user_mesh.tracer import UserMeshTracer
 from jdml.step.capture.arguments import CallArguments, join_arguments
 from jdml.step.capture.own_layout import find_named_shardings
 from jdml.step.capture.refs import find_refs, to_refs
+from jdml.tracing.components import group_by
 from jdml.tracing.walk import Atom
 from jdml.train.saving.worker_states import WorkerMethod, WorkerState, register_worker_state
 from jdml.weights.loading.primitive import inline_loads
@@ -317,9 +318,7 @@ def _call_create(create: Callable[[], Any]) -> Any:
 
 def _find_params(init: MethodInit, leaves: list[Any]) -> list[list[int]]:
     """Finds each parameter of a method among the leaves, by its identity."""
-    indices_by_id: dict[int, list[int]] = {}
-    for index, leaf in enumerate(leaves):
-        indices_by_id.setdefault(id(leaf), []).append(index)
+    indices_by_id = group_by(range(len(leaves)), lambda index: id(leaves[index]))
     found = [indices_by_id.get(id(param), []) for param in jax.tree.leaves(init.params)]
     # Some methods define the final model, which is otherwise the plain mean of the workers' models.
     defines_final_model = init.description.result or init.description.model_weight

@@ -22,6 +22,7 @@ from jax.sharding import AbstractMesh, AxisType, Mesh
 from jdml._checks import abridged, refuse
 from jdml.runtime.hosts import join_launched_job
 from jdml.runtime.numbering import get_slice_index
+from jdml.tracing.components import group_by
 
 WORKERS = "data"
 """The mesh axis whose positions are the workers, if the step has any."""
@@ -183,10 +184,7 @@ def _split_into_slices(devices: list[Any], num_slices: int) -> list[list[Any]]:
 
 
 def _group_devices(devices: list[Any], key: Callable[[Any], int]) -> dict[int, list[Any]]:
-    groups: dict[int, list[Any]] = {}
-    for device in devices:
-        groups.setdefault(key(device), []).append(device)
-    return dict(sorted(groups.items()))
+    return dict(sorted(group_by(devices, key).items()))
 
 
 def _arrange_devices(shape: list[int], devices: list[Any]) -> np.ndarray:

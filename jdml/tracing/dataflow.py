@@ -14,6 +14,7 @@ from typing import Any
 
 from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var
 
+from jdml.tracing.components import find_reachable
 from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name, has_effects
 from jdml.tracing.walk import Atom, get_bodies, get_scan_counts, is_float
 
@@ -58,19 +59,12 @@ def find_differentiated_variables(equations: Sequence[JaxprEqn], loss: Var) -> s
 
     ``jax.grad`` skips all other variables. The equations may be in any order.
     """
-    producers = {
-        x: equation
-        for equation in equations
-        if get_primitive_name(equation) != "stop_gradient"
-        for x in equation.outvars
-    }
-    reached, stack = {loss}, [loss]
-    while stack:
-        if (producer := producers.get(stack.pop())) is not None:
-            new = {x for x in filter_variables(producer.invars) if is_float(x.aval)} - reached
-            reached |= new
-            stack += new
-    return reached
+    edges = []
+    for equation in equations:
+        if get_primitive_name(equation) != "stop_gradient":
+            floats = [x for x in filter_variables(equation.invars) if is_float(x.aval)]
+            edges.append((equation.outvars, floats))
+    return find_reachable([loss], edges)
 
 
 def remove_dead_code(

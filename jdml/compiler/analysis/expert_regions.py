@@ -29,6 +29,7 @@ from jax.extend.core import JaxprEqn, Var
 
 from jdml.compiler.analysis.ragged import GROUP, GROUPED_DOT, ROW
 from jdml.compiler.analysis.row_wise import find_row_use
+from jdml.tracing.components import group_by
 from jdml.tracing.dataflow import collect_outputs, filter_variables, find_needed_equations
 from jdml.tracing.primitives import (
     CUSTOM_DERIVATIVES,
@@ -206,11 +207,9 @@ class _RegionFinder:
 
         Besides the matmuls, these are the sums of its own rows, which leave it as one array.
         """
-        sinks: dict[Hashable, list[JaxprEqn]] = collections.defaultdict(list)
-        for equation in filter(self._exportable.__contains__, self._levels):
-            if get_primitive_name(equation) in (GROUPED_DOT, "add", "add_any"):
-                sinks[self._get_region_id(equation)].append(equation)
-        return list(sinks.values())
+        exportable = filter(self._exportable.__contains__, self._levels)
+        sinks = [x for x in exportable if get_primitive_name(x) in (GROUPED_DOT, "add", "add_any")]
+        return list(group_by(sinks, self._get_region_id).values())
 
     def make_region(self, sinks: Sequence[JaxprEqn], recomputes: bool) -> ExpertRegion:
         """Returns the region with these equations. Its results include those that are not used."""

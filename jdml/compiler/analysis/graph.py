@@ -15,7 +15,6 @@ This module defines the data structures. ``jdml.compiler.analysis.trace`` builds
 per-primitive rules in ``jdml.compiler.analysis.graph_rules``.
 """
 
-import collections
 import dataclasses
 import functools
 import math
@@ -26,7 +25,7 @@ from jax.extend.core import Jaxpr, JaxprEqn, Var
 from jax.sharding import PartitionSpec as P
 
 from jdml.compiler.analysis.ragged import RaggedMatmul
-from jdml.tracing.components import find_root
+from jdml.tracing.components import find_reachable, find_root
 from jdml.tracing.primitives import OpKind, get_primitive_name
 from jdml.tracing.walk import describe_location
 
@@ -389,14 +388,14 @@ class DataflowGraph:
     ) -> set[GraphArray]:
         """Returns ``arrays`` and their dependents, following nodes that satisfy ``through``."""
         nodes = self.nodes if through is None else filter(through, self.nodes)
-        return _find_reachable(arrays, ((node.operands, node.results) for node in nodes))
+        return find_reachable(arrays, ((node.operands, node.results) for node in nodes))
 
     def find_dependencies(
         self, arrays: Iterable[GraphArray], through: Callable[[GraphNode], bool] | None = None
     ) -> set[GraphArray]:
         """Returns ``arrays`` and what they depend on, following nodes that satisfy ``through``."""
         nodes = self.nodes if through is None else filter(through, self.nodes)
-        return _find_reachable(arrays, ((node.results, node.operands) for node in nodes))
+        return find_reachable(arrays, ((node.results, node.operands) for node in nodes))
 
 
 class DimGroups:
@@ -432,22 +431,3 @@ class DimGroups:
             return not batch.isdisjoint(get_groups(array))
 
         self.get_groups, self.has_batch_dim = get_groups, has_batch_dim
-
-
-def _find_reachable(
-    start: Iterable[GraphArray], edges: Iterable[tuple[Sequence[GraphArray], Sequence[GraphArray]]]
-) -> set[GraphArray]:
-    """Returns the arrays reachable from ``start`` along ``(sources, targets)`` edges."""
-    stack = list(start)
-    if not stack:
-        return set()
-    successors: dict[GraphArray, list[GraphArray]] = collections.defaultdict(list)
-    for sources, targets in edges:
-        for source in sources:
-            successors[source] += targets
-    reached: set[GraphArray] = set()
-    while stack:
-        if (array := stack.pop()) not in reached:
-            reached.add(array)
-            stack += successors[array]
-    return reached

@@ -17,6 +17,7 @@ import numpy as np
 from jax.extend.core import JaxprEqn, Var
 
 from jdml.compiler.analysis.residuals import num_bytes, num_matmuls
+from jdml.tracing.components import group_by
 from jdml.tracing.dataflow import collect_inputs, filter_variables
 from jdml.tracing.primitives import get_primitive_name
 from jdml.tracing.walk import get_shape, get_size
@@ -138,9 +139,7 @@ def _find_longest_repeat(
 
 def _find_likely_periods(keys: np.ndarray, matmuls: np.ndarray) -> list[int]:
     """Returns the most frequent distances between matmuls with equal keys."""
-    positions = collections.defaultdict(list)
-    for position in np.flatnonzero(matmuls).tolist():
-        positions[keys[position]].append(position)
+    positions = group_by(np.flatnonzero(matmuls).tolist(), lambda position: keys[position])
     distances = collections.Counter(
         later - earlier
         for equal in positions.values()

@@ -14,7 +14,6 @@ would store the carry of every iteration. A row stays as it is if its old value 
 since XLA would then copy the whole stack in each iteration.
 """
 
-import collections
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
@@ -23,6 +22,7 @@ import jax.numpy as jnp
 from jax.extend.core import Jaxpr, JaxprEqn, Var
 
 from jdml.compiler.loss_passes.calls import with_optional_rewrite
+from jdml.tracing.components import group_by_each
 from jdml.tracing.dataflow import filter_variables
 from jdml.tracing.inlining import InlinedJaxpr, has_inlinable_body
 from jdml.tracing.interpret import bind, evaluate, is_plain_call, trace_replacement
@@ -92,10 +92,7 @@ def _is_call_with_write(equation: JaxprEqn) -> bool:
 
 def _find_updated_stacks(body: Jaxpr, num_unstacked: int, num_carries: int) -> list[_UpdatedStack]:
     """Follows each stacked operand through the writes that are its only readers."""
-    readers: dict[Var, list[JaxprEqn]] = collections.defaultdict(list)
-    for equation in body.eqns:
-        for variable in filter_variables(equation.invars):
-            readers[variable].append(equation)
+    readers = group_by_each(body.eqns, lambda equation: filter_variables(equation.invars))
     results = filter_variables(body.outvars)
     stacks: list[_UpdatedStack] = []
     for operand in range(num_unstacked, len(body.invars)):

@@ -17,7 +17,6 @@ constraints. If a permutation remains in a stage, ``check_compiled`` raises an e
 program runs.
 """
 
-import collections
 import functools
 from collections.abc import Callable, Sequence
 
@@ -38,6 +37,7 @@ from jdml.compiler.gradient_passes.auto_sharding.constraint_writer import (
 from jdml.compiler.gradient_passes.auto_sharding.placement import ArrayPlacement
 from jdml.compiler.gradient_passes.auto_sharding.sequence_parallel import MODEL, SequenceParallelism
 from jdml.compiler.gradient_passes.partial_gradients.passes import InputShardings
+from jdml.compiler.gradient_passes.xla_workarounds.manual_ops import make_open_spec
 from jdml.compiler.passes import GradientSettings, run_gradient_passes
 from jdml.compiler.stages.staged_loss import IntraStageShardings
 from jdml.sharding.constrain import automatic_axes, manual_axes, remove_spec_axes
@@ -47,6 +47,7 @@ from jdml.sharding.programs.collectives import collectives
 from jdml.sharding.programs.hlo import get_text
 from jdml.sharding.programs.resharding import find_source_locations
 from jdml.tracing.call import trace_call
+from jdml.tracing.components import group_by
 from jdml.tracing.dim_links import get_mixed_dims
 from jdml.tracing.primitives import CUSTOM_PARTITIONING, OpKind, get_op_kind, get_primitive_name
 from jdml.tracing.walk import map_bodies, walk_equations
@@ -123,16 +124,15 @@ class _StageConstraints:
 
     def insert_into(self, jaxpr: Jaxpr) -> Jaxpr:
         # An equation of a function that is called several times has a node for each call.
-        nodes: dict[int, collections.deque[GraphNode]] = collections.defaultdict(collections.deque)
-        for node in self._placement.graph.nodes:
-            if node.kind in (*_CONTRACTIONS, *_INDEXING, *_SLICING):
-                nodes[id(node.equations[-1])].append(node)
+        kinds = (*_CONTRACTIONS, *_INDEXING, *_SLICING)
+        selected = [node for node in self._placement.graph.nodes if node.kind in kinds]
+        nodes = group_by(selected, lambda node: id(node.equations[-1]))
 
         def rewrite(jaxpr: Jaxpr) -> Jaxpr:
             writer = ConstraintWriter(self._template)
             for equation in jaxpr.eqns:
                 if pending := nodes.get(id(equation)):
-                    self._constrain_node(pending.popleft(), writer)
+                    self._constrain_node(pending.pop(0), writer)
                     continue
                 if get_op_kind(equation) is not OpKind.SHARD_MAP:
                     equation = map_bodies(equation, rewrite)
@@ -206,10 +206,8 @@ class _StageConstraints:
             for position in range(len(array.dims)):
                 num_shards = self._count_shards(array, position)
                 if num_shards > 1 and position in self._find_changed_dims(node, array, num_shards):
-                    return {
-                        x: _replicate_dims(x, self._find_changed_dims(node, x, num_shards))
-                        for x in arrays
-                    }
+                    changed = {x: self._find_changed_dims(node, x, num_shards) for x in arrays}
+                    return {x: make_open_spec(range(len(x.dims)), changed[x]) for x in changed}
         return {}
 
     def _count_shards(self, array: GraphArray, position: int) -> int:
@@ -237,10 +235,6 @@ class _StageConstraints:
             return other.shape[position] == array.shape[position]
 
         return {i for i in range(len(array.dims)) if not all(is_preserved(i, x) for x in others)}
-
-
-def _replicate_dims(array: GraphArray, positions: set[int]) -> P:
-    return P(*(None if i in positions else P.UNCONSTRAINED for i in range(len(array.dims))))
 
 
 def check_compiled(compile: Callable[[], jax.stages.Compiled], mesh: Mesh, axis: str) -> None:

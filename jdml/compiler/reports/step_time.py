@@ -14,6 +14,7 @@ from jdml.compiler.options import PlanOptions
 from jdml.compiler.step_plan import NO_REMAT, StepPlan
 from jdml.compiler.task import LossTask
 from jdml.kernels.attention.backends import TILED
+from jdml.tracing.components import group_by
 from jdml.tracing.primitives import is_checkpoint
 from jdml.tracing.scopes import EXTRA_FORWARD_SCOPE
 from jdml.tracing.walk import walk_equations
@@ -159,9 +160,7 @@ def _find_waiting(time: StepTime, options: PlanOptions, has_gradients: bool) -> 
     """Returns all waiting as one loss, like the line on the parts, with its largest cause."""
     bubble_remedy = "more micro-batches shorten it, which a larger batch allows"
     causes = [TimeLoss(time.bubble_seconds, "other stages (the pipeline's bubble)", bubble_remedy)]
-    by_peers = collections.defaultdict(list)
-    for communication in time.communication:
-        by_peers[communication.peers].append(communication)
+    by_peers = group_by(time.communication, lambda communication: communication.peers)
     for peers, listed in by_peers.items():
         seconds_by_kind: dict[str, float] = collections.defaultdict(float)
         for communication in listed:

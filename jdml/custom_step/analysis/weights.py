@@ -4,12 +4,11 @@ Not every differentiated array is a parameter: an adversarial attack or a gradie
 differentiates with respect to the examples.
 """
 
-import collections
 from collections.abc import Collection, Mapping, Sequence
 
 from jax.extend.core import JaxprEqn
 
-from jdml.compiler.analysis.graph import DataflowGraph, DimId, GraphArray
+from jdml.compiler.analysis.graph import DataflowGraph, DimId, GraphArray, GraphNode
 from jdml.custom_step.analysis.batch_detection import BatchDetection
 from jdml.custom_step.analysis.batch_rule import BatchRule, Candidate
 from jdml.custom_step.analysis.contractions import is_in_backward_pass
@@ -104,18 +103,12 @@ def _has_other_passed_batch(rule: BatchRule, batch: Candidate) -> bool:
 
 def find_param_leaves(graph: DataflowGraph, trained: Collection[GraphArray]) -> set[int]:
     """Returns the leaves that are trained, or are cast or reshaped to a trained array."""
-    sources = collections.defaultdict(list)
-    for node in graph.nodes:
+
+    def has_one_source(node: GraphNode) -> bool:
         feeds_next_iteration = node.name == "carry"  # the edge from a loop body's end to its start
-        if len(node.operands) == 1 and not feeds_next_iteration:
-            for result in node.results:
-                sources[result].append(node.operands[0])
-    reached = set(trained)
-    stack = list(trained)
-    while stack:
-        new = set(sources[stack.pop()]) - reached
-        reached |= new
-        stack += new
+        return len(node.operands) == 1 and not feeds_next_iteration
+
+    reached = graph.find_dependencies(trained, has_one_source)
     leaves = enumerate(graph.scope.arguments)
     return {index for index, leaf in leaves if leaf in reached and is_float(leaf)}
 

@@ -7,7 +7,6 @@
 5. replication.
 """
 
-import collections
 import dataclasses
 import functools
 import logging
@@ -40,6 +39,7 @@ from jdml.sharding.trees.divisibility import Note, fit_spec, log_notes
 from jdml.sharding.trees.state_specs import extend_specs_to_arguments
 from jdml.sharding.user_mesh.caller import get_callers_context
 from jdml.step.capture.function import number_leaves
+from jdml.tracing.components import group_by
 
 _log = logging.getLogger("jdml.sharding")
 
@@ -141,9 +141,7 @@ def _choose_shardings(
     mesh = step.mesh
     # What the step only reads may be another network, so it is matched with the specs separately.
     updated = {*range(step.num_variables), *step.list_leaves(returned)}.intersection(state)
-    read_only = collections.defaultdict(list)
-    for index in sorted(set(state) - updated):
-        read_only[step.infos[index].argument].append(index)
+    read_only = group_by(sorted(set(state) - updated), lambda index: step.infos[index].argument)
 
     kept = _find_placed(leaves, set(range(len(leaves))).difference(state), mesh)
     kept |= _find_placed(leaves, updated, mesh, keeps_replicated_parts=True)

@@ -10,7 +10,6 @@ The dataflow decides which draws have a batch dim, so the two may have the same 
 a distributed algorithm, such as PowerSGD, or inside a ``shard_map`` are never changed.
 """
 
-import collections
 import itertools
 from typing import Any
 
@@ -23,6 +22,7 @@ from jdml.custom_step.analysis.roles import StepAnalysis
 from jdml.custom_step.equation_paths import EquationPath, replace_at_paths, walk_paths
 from jdml.custom_step.gradient_call import gradient_p
 from jdml.sharding.mesh import WORKERS
+from jdml.tracing.components import group_by
 from jdml.tracing.interpret import trace_replacement
 from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
 from jdml.tracing.walk import get_name_stack, get_shape
@@ -75,10 +75,7 @@ def list_draws(jaxpr: Jaxpr) -> list[EquationPath]:
 
 
 def _list_draws_by_shape(jaxpr: Jaxpr) -> dict[tuple[int, ...], list[EquationPath]]:
-    draws = collections.defaultdict(list)
-    for path in list_draws(jaxpr):
-        draws[get_shape(path[-1].outvars[0])].append(path)
-    return draws
+    return group_by(list_draws(jaxpr), lambda path: get_shape(path[-1].outvars[0]))
 
 
 def _keeps_its_keys(equation: JaxprEqn) -> bool:

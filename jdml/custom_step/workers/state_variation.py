@@ -7,7 +7,6 @@ through all steps of a state, until they stop growing. :mod:`.checks` judges the
 A branch is *divergent* if it contains a collective that only some workers might run.
 """
 
-import collections
 import dataclasses
 import weakref
 from collections.abc import Mapping
@@ -23,6 +22,7 @@ from jdml.custom_step.signature import ProgramSignature
 from jdml.custom_step.workers.draws import find_per_example_draws
 from jdml.custom_step.workers.variation import DivergentBranch, Source, Variation, trace_variation
 from jdml.sharding.paths import leaves_with_paths
+from jdml.tracing.components import group_by
 from jdml.tracing.dataflow import NO_LABELS, Labels, propagate_labels
 
 
@@ -174,9 +174,8 @@ def _match_scalars(
     for index in scalars:
         leaf_labels[index] = frozenset({index})
     dependencies = propagate_labels(analysis.trace.jaxpr, leaf_labels)
-    results_by_type = collections.defaultdict(list)
-    for result, array in enumerate(analysis.graph.results):
-        results_by_type[array.shape, array.dtype].append(result)
+    result_types = [(array.shape, array.dtype) for array in analysis.graph.results]
+    results_by_type = group_by(range(len(result_types)), lambda result: result_types[result])
 
     successors = {}
     for index in scalars:

@@ -5,7 +5,6 @@ downloads and merges the parts of that range when process 0 calls it by RPC. The
 store's format and not the mesh, so each process gets its weights through the devices.
 """
 
-import collections
 import itertools
 import operator
 from collections.abc import Callable, Iterable, Sequence
@@ -20,6 +19,7 @@ from jdml.islands.encoding.layout import FlatVectorMap
 from jdml.islands.encoding.vectors import Scratch, Vector, Window, overlap
 from jdml.islands.hosts.rpc import LocalGroup
 from jdml.islands.store import TRANSFERS, Store
+from jdml.tracing.components import group_by
 
 _LARGEST_ANSWER = 1 << 20  # elements in one message through the coordinator
 
@@ -74,9 +74,7 @@ class ParamPartition:
 
         The results are grouped by process, which preserves the order if ``parts`` is sorted.
         """
-        groups = collections.defaultdict(list)
-        for part in parts:
-            groups[(holder or self.holder)(part)].append(part)
+        groups = group_by(parts, holder or self.holder)
         store = self._store
         results = store.map(
             lambda held: store.map(function, held, width), groups.values(), len(groups)

@@ -17,6 +17,7 @@ from jax.scipy.special import ndtri
 
 from jdml.runtime.hosts import join_launched_job
 from jdml.sharding.multihost.arrays import broadcast_from_first
+from jdml.tracing.components import group_by
 
 
 class SecretKeys:
@@ -68,9 +69,7 @@ def normal_noise(secret: jax.Array, shapes: Sequence[jax.ShapeDtypeStruct]) -> l
     Each value depends on its index in the global array, so different shards get different noise and
     replicas get the same.
     """
-    by_shape: dict[jax.ShapeDtypeStruct, list[int]] = {}
-    for i, shape in enumerate(shapes):
-        by_shape.setdefault(shape, []).append(i)
+    by_shape = group_by(range(len(shapes)), lambda i: shapes[i])
     arrays: dict[int, jax.Array] = {}
     for shape, indices in by_shape.items():
 

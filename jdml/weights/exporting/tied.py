@@ -4,7 +4,6 @@ A file may store a tied weight under each of its names, as ``wte.weight`` and ``
 Only their equal values show the tie. Only process 0 calls these functions.
 """
 
-import collections
 import itertools
 import math
 import re
@@ -12,6 +11,7 @@ from collections.abc import Collection, Mapping
 
 import numpy as np
 
+from jdml.tracing.components import group_by
 from jdml.weight_files.write_arrays import block_bounds
 from jdml.weights.loading.files import SliceableSource
 from jdml.weights.loading.source import TensorInfo
@@ -33,10 +33,7 @@ def find_copies(
         return source.tensors[name], read_range(source, name, 0, _NUM_FIRST_VALUES).tobytes()
 
     types = {source.tensors[name] for name in others}
-    similar = collections.defaultdict(list)
-    for name in loaded:
-        if source.tensors[name] in types:
-            similar[describe(name)].append(name)
+    similar = group_by([name for name in loaded if source.tensors[name] in types], describe)
     copies = {}
     for name in others if similar else ():
         candidates = similar.get(describe(name), [])

@@ -5,7 +5,6 @@ error of a load that does not fit. A model that has its own arrays for a format'
 unchanged.
 """
 
-import collections
 import re
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
@@ -15,6 +14,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jdml._checks import abridged, is_int
+from jdml.tracing.components import group_by
 from jdml.weight_files.scales import DEFAULT_TILE, Scale, Shape, find_other_block, infer_block
 from jdml.weights.grouping import make_array_finder
 from jdml.weights.loading.source import TensorInfo, WeightSource
@@ -153,9 +153,7 @@ def _find_quantized(
     tensors: Mapping[str, TensorInfo], settings: Mapping[str, Any]
 ) -> tuple[dict[str, Scale], dict[str, list[str]]]:
     """Returns the scale of each FP8 weight, and the scales of each tensor of another format."""
-    modules = collections.defaultdict(list)
-    for name in tensors:
-        modules[split_name(name)[0]].append(name)
+    modules = group_by(tensors, lambda name: split_name(name)[0])
     tiles = _list_tiles(settings) or [DEFAULT_TILE]
     scales, unsupported = {}, {}
     for name, (shape, dtype, _) in tensors.items():

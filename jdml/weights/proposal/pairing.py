@@ -16,6 +16,7 @@ import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
+from jdml.tracing.components import group_by
 from jdml.weights.proposal.fusions import list_fused, may_alternate
 from jdml.weights.proposal.layouts import find_named_orders, find_orders
 from jdml.weights.proposal.stacks import list_layers
@@ -80,9 +81,7 @@ def _link_names(
     source: list[Tensor], model: list[Tensor], given: TensorTranslation
 ) -> Iterator[Link]:
     """Yields the pairs whose names are equal, and whose shapes fit."""
-    by_keys = collections.defaultdict(list)
-    for new in model:
-        by_keys[_list_keys(new)[0][1]].append(new)
+    by_keys = group_by(model, lambda new: _list_keys(new)[0][1])
     by_prefix: dict[str, dict[Tensor, set[Tensor]]] = collections.defaultdict(dict)
     for old in source:
         for prefix, keys in _list_keys(old):
@@ -135,9 +134,7 @@ def _divide(families: Sequence[Family], fitting: set[Tensor], depth: int) -> Ite
 
 
 def _find_fits(olds: Sequence[Family], news: Sequence[Family]) -> Iterator[Link]:
-    by_numbers = collections.defaultdict(list)
-    for new in news:
-        by_numbers[tuple(find_varying_numbers(new).values())].append(new)
+    by_numbers = group_by(news, lambda new: tuple(find_varying_numbers(new).values()))
     if len(olds) * len(by_numbers[()]) > _MAX_COMPARISONS:
         raise NoProposalError(TOO_MANY_CHOICES)
     for old in olds:

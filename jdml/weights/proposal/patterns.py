@@ -11,6 +11,7 @@ import collections
 import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
+from jdml.tracing.components import group_by
 from jdml.weights.names import split_name
 from jdml.weights.proposal.tensors import Link, NoProposalError, format_family
 from jdml.weights.translation import apply_rename
@@ -54,9 +55,7 @@ def is_open(choices: Mapping[str, Link | None]) -> bool:
 def _make_module_rules(links: Sequence[Link], names: Collection[str]) -> RenameRules:
     """Returns rules for single tensors, then for modules, then for the endings in these modules."""
     parents = {name[: x.end()] for name in names for x in re.finditer("[./](?=.*[./])", name)}
-    by_module = collections.defaultdict(list)
-    for link in links:
-        by_module[tuple(split_name(old.name)[0] for old in link.old)].append(link)
+    by_module = group_by(links, lambda link: tuple(split_name(old.name)[0] for old in link.old))
     rules: RenameRules = collections.defaultdict(dict)
     targets = {}  # for the names that the rules for modules give
     for (path, *_), module in by_module.items():

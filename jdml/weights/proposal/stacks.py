@@ -4,11 +4,11 @@ The arrays below a prefix, such as ``layers/``, may be stacked if they have a co
 a list of layers in the source. Each array then also counts as ``layers/0/kernel`` and so on.
 """
 
-import collections
 import itertools
 import re
 from collections.abc import Collection, Iterator, Sequence
 
+from jdml.tracing.components import group_by_each
 from jdml.weights.assembly import without_dims
 from jdml.weights.proposal.patterns import escape_pattern
 from jdml.weights.proposal.tensors import (
@@ -42,10 +42,7 @@ def _unstack(
     arrays: list[Tensor], dims: Sequence[int], numbers: tuple[int, ...]
 ) -> Iterator[Tensor]:
     """Yields the layers below the shortest prefixes whose arrays all have them in one dim."""
-    by_prefix = collections.defaultdict(list)
-    for array in arrays:
-        for prefix in _list_prefixes(array):
-            by_prefix[prefix].append(array)
+    by_prefix = group_by_each(arrays, _list_prefixes)
     taken = set[str]()
     for prefix in sorted(by_prefix, key=len):
         group = by_prefix[prefix]

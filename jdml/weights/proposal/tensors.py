@@ -11,6 +11,7 @@ import re
 from collections.abc import Iterable, Sequence
 from typing import Literal, NamedTuple
 
+from jdml.tracing.components import group_by
 from jdml.weights.names import split_name
 
 COLLECTION = re.compile(r"^(params|batch_stats)/")
@@ -131,9 +132,7 @@ def list_covered(families: Iterable[Iterable[Tensor]]) -> set[str]:
 
 def format_listing(tensors: Iterable[Tensor]) -> list[str]:
     """Returns sorted lines such as ``layer.{0-5}.query.weight [8, 8]``."""
-    by_shape = collections.defaultdict(list)
-    for tensor in tensors:
-        by_shape[tensor.shape].append(tensor)
+    by_shape = group_by(tensors, lambda tensor: tensor.shape)
     lines = []
     for family in itertools.chain(*map(group_into_families, by_shape.values())):
         ranges = list(map(_format_numbers, find_varying_numbers(family).values()))

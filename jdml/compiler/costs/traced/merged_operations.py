@@ -6,8 +6,7 @@ their shapes, dtypes and shardings, so the layers need not be identified. Only m
 collectives and the weights are listed; all other primitives are ignored.
 """
 
-import collections
-from collections.abc import Callable, Container, Hashable, Iterable, Mapping, Sequence
+from collections.abc import Container, Hashable, Mapping, Sequence
 from typing import NamedTuple
 
 from jdml.compiler.analysis.graph import (
@@ -25,6 +24,7 @@ from jdml.compiler.gradient_passes.auto_sharding.weight_sharding import (
     TensorParallelShard,
     WeightSharding,
 )
+from jdml.tracing.components import group_by
 
 
 class SimilarWeights(NamedTuple):
@@ -131,7 +131,7 @@ def merge_operations(
 
     matmuls = [
         same[0]._replace(flops=sum(x.flops for x in same), repeats=sum(x.repeats for x in same))
-        for same in _group_by(graph.matmuls, matmul_key)
+        for same in group_by(graph.matmuls, matmul_key).values()
     ]
     inputs = {x for op in graph.matmuls for x in op.operands.values()}
     inputs -= {op.result for op in graph.matmuls}
@@ -141,7 +141,7 @@ def merge_operations(
 
     model_exchanges = [
         ModelExchange(x, 1 + len(others), x.is_sum and x.array in inputs, recomputation(x.array))
-        for x, *others in _group_by(sharding.exchanges, exchange_key)
+        for x, *others in group_by(sharding.exchanges, exchange_key).values()
     ]
 
     def describe_weight(index: int) -> SimilarWeights:
@@ -155,7 +155,7 @@ def merge_operations(
 
     weights = [
         same[0]._replace(indices=[x.indices[0] for x in same])
-        for same in _group_by(map(describe_weight, range(len(uses))), weight_key)
+        for same in group_by(map(describe_weight, range(len(uses))), weight_key).values()
     ]
     lookups = [x for x in matmuls if _selects_examples(x, sharding)]
 
@@ -163,9 +163,10 @@ def merge_operations(
         first = x.matmuls[0]
         return first.repeats, recomputation(first.result), *map(matmul_key, x.matmuls)
 
+    expert_layers = sharded_experts.layers if sharded_experts else ()
     mixtures = [
         SimilarMixtures(x, 1 + len(others), recomputation(x.matmuls[0].result))
-        for x, *others in _group_by(sharded_experts.layers if sharded_experts else (), mixture_key)
+        for x, *others in group_by(expert_layers, mixture_key).values()
     ]
     remat_flops = _count_user_remat_flops(graph.scope)
     return MergedOperations(matmuls, model_exchanges, lookups, weights, remat_flops, mixtures)
@@ -174,13 +175,6 @@ def merge_operations(
 def _selects_examples(op: MatmulOp, sharding: WeightSharding) -> bool:
     """Checks whether a lookup has a table of examples, and indices that differ between chips."""
     return op.kind == "lookup" and all(map(sharding.dim_groups.has_batch_dim, op.arrays))
-
-
-def _group_by[T](items: Iterable[T], key: Callable[[T], Hashable]) -> Iterable[list[T]]:
-    groups = collections.defaultdict(list)
-    for item in items:
-        groups[key(item)].append(item)
-    return groups.values()
 
 
 def _count_user_remat_flops(scope: GraphScope, is_inside: bool = False) -> int:

@@ -18,7 +18,6 @@ columns by default. Any token can go to any of its rows, so a gather or a scatte
 way.
 """
 
-import collections
 import itertools
 import math
 from collections.abc import Iterable, Mapping, Sequence
@@ -33,6 +32,7 @@ from jdml.sharding.constrain import remove_spec_axes
 from jdml.sharding.mesh import SEQ
 from jdml.sharding.rules import axes_to_entry
 from jdml.sharding.trees.divisibility import entry_to_axes
+from jdml.tracing.components import group_by_each
 
 BatchAxisLayout = dict[str, DimId]
 """Batch axis → the dimension group that it shards.
@@ -92,12 +92,10 @@ class ArrayPlacement:
             weight: self._get_axes_by_group(weight, remove_spec_axes(spec, gathered_axes))
             for weight, spec in zip(graph.weights, weight_specs, strict=True)
         }
-        self._weights_by_group: dict[DimId, list[GraphArray]] = collections.defaultdict(list)
+        self._weights_by_group = group_by_each(self._weight_axes, lambda x: self._weight_axes[x])
         used: set[str] = set()
-        for weight, stored in self._weight_axes.items():
+        for stored in self._weight_axes.values():
             used.update(*stored.values())
-            for group in stored:
-                self._weights_by_group[group].append(weight)
         self.fsdp_axes = tuple(axis for axis in self.batch_axes if axis in used)
         self.model_axes = used.difference(self.batch_axes)
         self.model_sharded_dims = {

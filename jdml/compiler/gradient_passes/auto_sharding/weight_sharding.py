@@ -42,6 +42,7 @@ from jdml.compiler.gradient_passes.auto_sharding.partitioning import Contraction
 from jdml.compiler.gradient_passes.auto_sharding.placement import ArrayPlacement
 from jdml.sharding.mesh import SEQ
 from jdml.sharding.rules import axes_to_entry
+from jdml.tracing.components import group_by, group_by_each
 
 MIN_SIZE = 2**16
 """FSDP does not shard weights with fewer elements; the same default as in ``infer_fsdp``."""
@@ -89,7 +90,6 @@ class WeightSharding:
     Attributes:
       specs: One spec for each of the graph's weights.
       flops: The FLOPs of all contractions in the traced function, over all devices.
-      sharded_flops: The portion of ``flops`` that is partitioned over ``model``.
       exchanges: The all-reduces and all-gathers over ``model``, forward and backward.
       dim_groups: The dimension groups for this size of ``model``.
       sharded_groups: Each group that ``model`` shards → its rank, with 0 for the first chosen.
@@ -98,7 +98,6 @@ class WeightSharding:
 
     specs: list[P]
     flops: int
-    sharded_flops: int
     exchanges: list[ImpliedCollective]
     dim_groups: DimGroups
     sharded_groups: dict[DimId, int]
@@ -149,12 +148,10 @@ def choose_weight_sharding(
             search.make_spec(x, sizes, min_size, min_size_for_seq, preferred.get(x))
             for x in graph.weights
         ]
-    sharded_flops = search.count_sharded_flops()
     shards = [search.get_weight_shard(weight, min_size) for weight in graph.weights]
     return WeightSharding(
         specs,
         search.flops,
-        sharded_flops,
         search.exchanges,
         search.dim_groups,
         search.sharded_groups,
@@ -238,19 +235,13 @@ class _TensorParallelSearch:
             if experts.number % expert_size == 0
         }
         self.unsplittable |= {dim_groups.get_groups(x)[i] for x, i in self.expert_dims.items()}
-        self.contractions: dict[DimId, list[MatmulOp]] = collections.defaultdict(list)
-        self.weights: dict[DimId, list[GraphArray]] = collections.defaultdict(list)
-        self.other_exchanges: dict[DimId, list[ImpliedCollective]] = collections.defaultdict(list)
-        for op in graph.matmuls:
-            for group in {group for array in op.arrays for group in dim_groups.get_groups(array)}:
-                self.contractions[group].append(op)
-        for weight in graph.weights:
-            for group in set(dim_groups.get_groups(weight)):
-                self.weights[group].append(weight)
-        for exchange in dim_groups.collectives:
-            self.other_exchanges[dim_groups.group_by_dim[exchange.dim]].append(exchange)
-        for exchange in self._find_slice_exchanges():
-            self.other_exchanges[dim_groups.group_by_dim[exchange.dim]].append(exchange)
+        self.contractions = group_by_each(
+            graph.matmuls,
+            lambda op: {group for array in op.arrays for group in dim_groups.get_groups(array)},
+        )
+        self.weights = group_by_each(graph.weights, lambda x: set(dim_groups.get_groups(x)))
+        exchanges = [*dim_groups.collectives, *self._find_slice_exchanges()]
+        self.other_exchanges = group_by(exchanges, lambda x: dim_groups.group_by_dim[x.dim])
         if axis_size > 1:
             self._run()
 

@@ -24,6 +24,7 @@ from jdml.compiler.gradient_passes.partial_gradients.linear import (
     find_partial_operands,
 )
 from jdml.compiler.gradient_passes.xla_workarounds.sharding_estimate import Axes
+from jdml.tracing.components import find_reachable
 from jdml.tracing.primitives import OpKind, get_op_kind
 
 _ASSUMED_WHILE_ITERATIONS = 1000
@@ -122,14 +123,8 @@ class LinearFlow:
 
     def find_dependencies(self, arrays: Iterable[GraphArray]) -> set[GraphArray]:
         """Returns the reached arrays among ``arrays``, and their transitive linear operands."""
-        dependencies = self.reached.intersection(arrays)
-        while True:
-            size = len(dependencies)
-            for step in reversed(self._steps):
-                if not dependencies.isdisjoint(step.node.results):
-                    dependencies.update(step.operands)
-            if len(dependencies) == size:
-                return dependencies
+        edges = ((step.node.results, step.operands) for step in self._steps)
+        return find_reachable(self.reached.intersection(arrays), edges)
 
     def find_cheaper_reductions(self) -> set[GraphArray]:
         """Returns the arrays at which reducing sends fewer bytes than reducing anywhere earlier."""
@@ -224,33 +219,22 @@ class LinearFlow:
         self, candidates: set[GraphArray], unreduced: set[GraphArray]
     ) -> set[GraphArray]:
         """Returns the candidates that are sources, or receive unreduced partials from a source."""
-        fed = candidates & self.sources
-        while True:
-            size = len(fed)
-            for step in self._steps:
-                if any(x in fed and x in unreduced for x in step.operands):
-                    fed.update(candidates.intersection(step.node.results))
-            if len(fed) == size:
-                return fed
+        edges = (
+            (unreduced.intersection(step.operands), candidates.intersection(step.node.results))
+            for step in self._steps
+        )
+        return find_reachable(candidates & self.sources, edges)
 
     def find_partly_reduced(self, plan: ReductionPlan) -> set[GraphArray]:
         """Returns the arrays whose partials include an already reduced, batch-dependent value."""
-        partly_reduced: set[GraphArray] = set()
-
-        def has_reduced_part(array: GraphArray) -> bool:
-            return (
-                array in partly_reduced
-                if array in plan.unreduced
-                else self._graph.depends_on_batch(array)
-            )
-
-        while True:
-            size = len(partly_reduced)
-            for step in self._steps:
-                if any(map(has_reduced_part, step.operands)):
-                    partly_reduced.update(step.node.results)
-            if len(partly_reduced) == size:
-                return partly_reduced
+        start: list[GraphArray] = []
+        edges = []
+        for step in self._steps:
+            reduced = [x for x in step.operands if x not in plan.unreduced]
+            if any(map(self._graph.depends_on_batch, reduced)):
+                start += step.node.results
+            edges.append(([x for x in step.operands if x in plan.unreduced], step.node.results))
+        return find_reachable(start, edges)
 
 
 def _is_body_argument(node: GraphNode) -> bool:

@@ -23,6 +23,7 @@ from jax.sharding import PartitionSpec as P
 from jdml.compiler.analysis.graph import DataflowGraph, GraphArray, GraphNode
 from jdml.compiler.gradient_passes.xla_workarounds.sharding_estimate import Axes
 from jdml.sharding.rules import list_spec_axes
+from jdml.tracing.components import find_reachable
 from jdml.tracing.interpret import is_plain_call
 from jdml.tracing.linearity import (
     BILINEAR_PRIMITIVES,
@@ -157,23 +158,16 @@ def find_device_varying_arrays(graph: DataflowGraph, axes: Axes) -> set[GraphArr
         if node.params.get("is_argument") and _uses_any_axis(node, axes):
             varying.update(node.results)
     rewritable = set(map(id, filter_rewritable(nodes, axes)))
-
-    def differs(node: GraphNode) -> bool:
+    edges = []
+    for node in nodes:
         if id(node) not in rewritable:
-            return True
-        # Among operations on these axes, only a psum over all of them counts as replicated.
-        if _uses_any_axis(node, axes):
-            is_sum = node.name in ("psum", "psum_invariant")
-            is_ungrouped = not node.params.get("axis_index_groups")
-            return not (
-                is_sum and is_ungrouped and get_named_axes(node.equations[-1]).issuperset(axes)
-            )
-        return not varying.isdisjoint(node.operands)
-
-    # Repeat until nothing changes, because loops carry values back to earlier nodes.
-    while True:
-        size = len(varying)
-        for node in filter(differs, nodes):
             varying.update(node.results)
-        if len(varying) == size:
-            return varying
+        elif _uses_any_axis(node, axes):
+            # Among operations on these axes, only a psum over all of them counts as replicated.
+            is_sum = node.name in ("psum", "psum_invariant")
+            is_ungrouped_sum = is_sum and not node.params.get("axis_index_groups")
+            if not (is_ungrouped_sum and get_named_axes(node.equations[-1]).issuperset(axes)):
+                varying.update(node.results)
+        else:
+            edges.append((node.operands, node.results))
+    return find_reachable(varying, edges)

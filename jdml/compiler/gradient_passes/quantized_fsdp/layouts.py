@@ -25,6 +25,7 @@ from jdml.compiler.gradient_passes.xla_workarounds.sharding_estimate import (
     without_axes,
 )
 from jdml.sharding.mesh import SEQ
+from jdml.tracing.components import group_by
 from jdml.tracing.dim_links import get_links_by_dim
 from jdml.tracing.primitives import OpKind, get_primitive_name
 
@@ -116,9 +117,7 @@ def _propagate_layouts(
     axis: str,
 ) -> Layouts:
     """Propagates layouts breadth-first along the edges, as long as ``axis`` still shards a dim."""
-    outgoing = collections.defaultdict(list)
-    for edge in edges:
-        outgoing[edge[0]].append(edge)
+    outgoing = group_by(edges, lambda edge: edge[0])
     layouts: Layouts = {}
     queue = collections.deque(known.items())
     while queue:

@@ -10,7 +10,6 @@ A step may also run under a ``vmap`` over workers. Operations without a usable b
 then wrapped to run separately on each worker.
 """
 
-import collections
 import contextlib
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -79,6 +78,7 @@ from jdml.sharding.constrain import manual_axes
 from jdml.sharding.mesh import SEQ
 from jdml.sharding.platforms import platform
 from jdml.sharding.trees.divisibility import count_shards
+from jdml.tracing.components import group_by
 from jdml.tracing.interpret import trace_replacement
 from jdml.tracing.primitives import (
     CUSTOM_PARTITIONING,
@@ -205,15 +205,13 @@ class _WorkaroundPass:
             OpKind.WINDOW: self._replace_move,
         }
         # An equation of a function that is called several times has a node for each call.
-        nodes: dict[int, collections.deque[GraphNode]] = collections.defaultdict(collections.deque)
-        for node in self._estimate.graph.nodes:
-            if node.name in names:
-                nodes[id(node.equations[-1])].append(node)
+        selected = [node for node in self._estimate.graph.nodes if node.name in names]
+        nodes = group_by(selected, lambda node: id(node.equations[-1]))
 
         def replace(equation: JaxprEqn) -> list[JaxprEqn]:
             if not (pending := nodes.get(id(equation))):
                 return [equation]
-            node = pending.popleft()
+            node = pending.pop(0)
             if pattern := self._replace_pattern(node):
                 first, whole = pattern
                 sources = first.equations[-1].invars[:1]

@@ -16,13 +16,13 @@ This is a heuristic, which ignores all other instructions. A poor boundary only 
 because any split of the program computes the same result.
 """
 
-import collections
 import itertools
 from collections.abc import Hashable, Iterator, Sequence
 
 from jdml.compiler.analysis.flat_program import FlatInstruction, FlatProgram
 from jdml.compiler.analysis.repeated_layers import RepeatedLayers, compute_live_bytes
 from jdml.compiler.analysis.residuals import num_matmuls
+from jdml.tracing.components import group_by
 from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
 from jdml.tracing.walk import get_frames, get_shape, get_size, is_user_file, walk_bodies
 
@@ -114,9 +114,7 @@ def _find_longest_repeat(sites: Sequence[Hashable], start_before: int = 0) -> Re
     For example, ``x a b a b a b y`` gives start 1, period 2 and count 3. A repetition must start at
     the first occurrence of an element, or at any index below ``start_before``.
     """
-    occurrences = collections.defaultdict(list)
-    for index, site in enumerate(sites):
-        occurrences[site].append(index)
+    occurrences = group_by(range(len(sites)), lambda index: sites[index])
     candidates = []
     for start in sorted({*range(start_before), *(indices[0] for indices in occurrences.values())}):
         for period in (index - start for index in occurrences[sites[start]] if index > start):

@@ -12,7 +12,6 @@ The results are the same. Sums, and tiled all-gathers and all-to-alls along dim 
 Any other equation is evaluated unchanged.
 """
 
-import collections
 import itertools
 from collections.abc import Hashable, Sequence
 
@@ -20,6 +19,7 @@ import jax.numpy as jnp
 from jax.extend.core import JaxprEqn
 
 from jdml.sharding.operations.region import varying_axes
+from jdml.tracing.components import group_by
 from jdml.tracing.dataflow import collect_outputs
 from jdml.tracing.interpret import Environment, bind, read_values, run_equations
 from jdml.tracing.primitives import get_primitive_name
@@ -40,10 +40,7 @@ def run_combined(equations: Sequence[JaxprEqn], values: Environment) -> None:
 
     No mesh axis may be automatic, or concatenating the operands could gather them.
     """
-    groups: dict[Hashable, list[JaxprEqn]] = collections.defaultdict(list)
-    for equation in equations:
-        groups[_get_group_key(equation)].append(equation)
-    for group in groups.values():
+    for group in group_by(equations, _get_group_key).values():
         if len(group) == 1:
             run_equations(group, values)
             continue
