@@ -153,6 +153,20 @@ def bind_while(
     return jax.lax.while_loop(test, iterate, operands[end:])
 
 
+def rebuild_shard_map(
+    equation: JaxprEqn, body: Callable[..., Any], in_specs: Any, out_specs: Any
+) -> Callable[..., Any]:
+    """Returns a ``shard_map`` over the equation's mesh and axes, with a new body and specs."""
+    return jax.shard_map(
+        body,
+        mesh=equation.params["mesh"],
+        in_specs=in_specs,
+        out_specs=out_specs,
+        axis_names=equation.params["newly_manual_axes"],
+        check_vma=equation.params["check_vma"],
+    )
+
+
 def bind_nested(
     equation: JaxprEqn, evaluate_body: Callable[..., list[Any]], operands: list[Any]
 ) -> list[Any] | None:
@@ -170,14 +184,8 @@ def bind_nested(
             by_name = dict(zip((body.name for body in bodies), functions, strict=True))
             return bind_while(equation, by_name["cond_jaxpr"], by_name["body_jaxpr"], operands)
         if kind is OpKind.SHARD_MAP:
-            return jax.shard_map(
-                functions[0],
-                mesh=params["mesh"],
-                in_specs=tuple(params["in_specs"]),
-                out_specs=list(params["out_specs"]),
-                axis_names=params["newly_manual_axes"],
-                check_vma=params["check_vma"],
-            )(*operands)
+            specs = tuple(params["in_specs"]), list(params["out_specs"])
+            return rebuild_shard_map(equation, functions[0], *specs)(*operands)
         if kind in CONTROL_FLOW and not params.get("branches_platforms"):
             return bind_with_bodies(equation, functions, operands)
     return None

@@ -23,6 +23,7 @@ from jax.sharding import PartitionSpec as P
 
 from jdml._typing import Metrics, PyTree
 from jdml.communicate.codecs import Codec
+from jdml.compiler.gradient_passes.xla_workarounds.manual_ops import unchecked_shard_map
 from jdml.compiler.pipeline import end_params
 from jdml.compiler.pipeline.activation_codec import check_codec, token_width
 from jdml.compiler.pipeline.blocks import Blocks, LayerKindTable
@@ -40,7 +41,6 @@ from jdml.compiler.pipeline.stage import read_slot
 from jdml.compiler.pipeline.timetable import Timetable, make_timetable
 from jdml.compiler.stages.layer_assignment import LayerAssignment, assign_layers
 from jdml.compiler.stages.staged_loss import StagedLoss
-from jdml.sharding.constrain import manual_axes
 from jdml.sharding.paths import leaves_with_paths
 
 
@@ -398,19 +398,13 @@ class Pipeline(StagedLoss):
         rounds, offsets = jnp.asarray(self.kinds.rounds()), jnp.asarray(division.offsets)
         by_stage, replicated = P(None, axis), P()
         end_specs = end_params.make_manual_specs(others, self.ends, axis)
+        input_specs = StageInputs(by_stage, by_stage, by_stage, end_specs, replicated, replicated)
         # check_vma=False: with the check, the user's model would have to declare which values vary
         # over the stages. It is safe, because JAX does not differentiate through this region.
-        (loss, metrics), end_grads, layer_grads = jax.shard_map(
-            on_stage,
-            mesh=None if manual_axes() else self.mesh,  # a surrounding shard_map provides the mesh
-            in_specs=(
-                by_stage,
-                StageInputs(by_stage, by_stage, by_stage, end_specs, replicated, replicated),
-            ),
-            out_specs=(replicated, end_specs, by_stage),
-            axis_names={axis},
-            check_vma=False,
-        )(
+        run_stages = unchecked_shard_map(
+            on_stage, self.mesh, {axis}, (by_stage, input_specs), (replicated, end_specs, by_stage)
+        )
+        (loss, metrics), end_grads, layer_grads = run_stages(
             table,
             StageInputs(rounds, offsets, params[self.stack], others, self._split_batch(batch), key),
         )

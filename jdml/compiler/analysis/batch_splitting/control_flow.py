@@ -34,7 +34,7 @@ from jdml.compiler.analysis.batch_splitting.forms import (
     make_split,
 )
 from jdml.tracing.dataflow import filter_variables
-from jdml.tracing.interpret import bind, bind_with_bodies, evaluate
+from jdml.tracing.interpret import bind, bind_with_bodies, evaluate, rebuild_shard_map
 from jdml.tracing.primitives import (
     OpKind,
     get_equation_params,
@@ -320,13 +320,10 @@ def _split_shard_map(
     )
 
     def run(chunk: BatchChunk, operands: list[Any]) -> Sequence[Any]:
-        return jax.shard_map(
-            lambda number, *xs: tuple(function(chunk._replace(number=number), *xs)),
-            mesh=params["mesh"],
-            in_specs=(jax.P(), *params["in_specs"]),
-            out_specs=tuple(params["out_specs"]),
-            axis_names=params["newly_manual_axes"],
-            check_vma=params["check_vma"],
-        )(chunk.number, *operands)
+        def on_device(number: Any, *shards: Any) -> tuple[Any, ...]:
+            return tuple(function(chunk._replace(number=number), *shards))
+
+        specs = (jax.P(), *params["in_specs"]), tuple(params["out_specs"])
+        return rebuild_shard_map(equation, on_device, *specs)(chunk.number, *operands)
 
     return make_split(equation, forms, run)

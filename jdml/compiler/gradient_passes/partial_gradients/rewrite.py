@@ -36,7 +36,7 @@ from jdml.compiler.gradient_passes.partial_gradients.arrays import (
 from jdml.compiler.gradient_passes.partial_gradients.flow import ReductionPlan
 from jdml.compiler.gradient_passes.partial_gradients.sources import PartialSumSource
 from jdml.compiler.gradient_passes.xla_workarounds.sharding_estimate import Axes
-from jdml.tracing.interpret import bind, evaluate
+from jdml.tracing.interpret import bind, evaluate, rebuild_shard_map
 from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
 from jdml.tracing.walk import get_bodies, get_scan_counts, replace_body
 
@@ -310,11 +310,6 @@ def _rebuild_shard_map(
         is_sharded = not are_axes_manual(axes) and set(axes) <= set(params["newly_manual_axes"])
         return P(axes if is_sharded else None, *old)
 
-    return jax.shard_map(
-        lambda *shards: tuple(body(*shards)),
-        mesh=params["mesh"],
-        in_specs=tuple(map(extend_spec, operand_axes, params["in_specs"])),
-        out_specs=tuple(map(extend_spec, result_axes, params["out_specs"])),
-        axis_names=params["newly_manual_axes"],
-        check_vma=params["check_vma"],
-    )
+    in_specs = tuple(map(extend_spec, operand_axes, params["in_specs"]))
+    out_specs = tuple(map(extend_spec, result_axes, params["out_specs"]))
+    return rebuild_shard_map(equation, lambda *shards: tuple(body(*shards)), in_specs, out_specs)

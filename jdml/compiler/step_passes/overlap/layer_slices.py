@@ -28,6 +28,7 @@ from jdml.tracing.interpret import (
     evaluate,
     is_plain_call,
     read_values,
+    rebuild_shard_map,
     run_equations,
     use_source_info,
 )
@@ -162,7 +163,7 @@ class _RegionSlice:
     """One layer of a ``shard_map`` whose layer dims are not sharded."""
 
     def __init__(self, region: JaxprEqn, result_dims: list[int]) -> None:
-        self._params = region.params
+        self._region = region
         self._body = body = InlinedJaxpr(region.params["jaxpr"], is_plain_call)
         self._slice = LayerSlice(body.equations, dict(zip(body.outputs, result_dims, strict=True)))
         sliced = self._slice.sliced_inputs
@@ -177,14 +178,9 @@ class _RegionSlice:
         self.operand_dims = None if shards_layers else self._input_dims
 
     def run(self, operands: list[Any], index: jax.Array) -> list[Any]:
-        return jax.shard_map(
-            self._run_on_device,
-            mesh=self._params["mesh"],
-            in_specs=(jax.P(), *self._params["in_specs"]),
-            out_specs=list(self._params["out_specs"]),
-            axis_names=self._params["newly_manual_axes"],
-            check_vma=self._params["check_vma"],
-        )(index, *operands)
+        params = self._region.params
+        specs = (jax.P(), *params["in_specs"]), list(params["out_specs"])
+        return rebuild_shard_map(self._region, self._run_on_device, *specs)(index, *operands)
 
     def _run_on_device(self, index: jax.Array, *operands: Any) -> list[Any]:
         slices: Environment = {}

@@ -21,7 +21,13 @@ from jax.sharding import PartitionSpec
 from jdml.sharding.operations.region import varying_axes
 from jdml.tracing.dataflow import collect_inputs, collect_outputs
 from jdml.tracing.inlining import InlinedJaxpr
-from jdml.tracing.interpret import Environment, read_values, run_equations, trace_replacement
+from jdml.tracing.interpret import (
+    Environment,
+    read_values,
+    rebuild_shard_map,
+    run_equations,
+    trace_replacement,
+)
 from jdml.tracing.walk import get_aval
 
 
@@ -87,14 +93,8 @@ def _run_segment(
         return read_values(values, finals), intermediates
 
     final_specs = [params["out_specs"][position] for position in positions]
-    return jax.shard_map(
-        on_device,
-        mesh=params["mesh"],
-        in_specs=tuple(map(get_spec, inputs)),
-        out_specs=(final_specs, list(map(get_spec, passed_on))),
-        axis_names=params["newly_manual_axes"],
-        check_vma=params["check_vma"],
-    )(*read_values(outer_values, inputs))
+    specs = tuple(map(get_spec, inputs)), (final_specs, list(map(get_spec, passed_on)))
+    return rebuild_shard_map(region, on_device, *specs)(*read_values(outer_values, inputs))
 
 
 def _get_intermediate_spec(region: JaxprEqn, variable: Var) -> PartitionSpec:
