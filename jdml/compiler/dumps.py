@@ -64,15 +64,6 @@ class _Dump:
 _current: contextvars.ContextVar[_Dump | None] = contextvars.ContextVar("dump", default=None)
 
 
-@contextlib.contextmanager
-def _dumping_to(dump: _Dump | None) -> Iterator[None]:
-    token = _current.set(dump)
-    try:
-        yield
-    finally:
-        _current.reset(token)
-
-
 def as_program(function: Function, name: str) -> Function:
     """Gives each trace of a function that will be jitted a folder for the passes inside it."""
     root = os.environ.get(VARIABLE)
@@ -82,7 +73,7 @@ def as_program(function: Function, name: str) -> Function:
 
     @functools.wraps(function)
     def program(*arguments: Any) -> Any:
-        with _dumping_to(_Dump(_make_folder(root, name))):
+        with _current.set(_Dump(_make_folder(root, name))):
             return observed(*arguments)
 
     return program
@@ -163,7 +154,7 @@ def observe(function: Function, name: str) -> Function:
         with dump.measure() as get_seconds:
             result = function(*arguments)
             seconds = get_seconds()
-            with _dumping_to(None):
+            with _current.set(None):
                 jaxpr = trace_call(function, *arguments).jaxpr
             dump.write(name, jaxpr, seconds)
         return result

@@ -43,8 +43,5 @@ def scan_layers(
 @contextlib.contextmanager
 def override_scan(scan: ScanFn) -> Iterator[None]:
     """Makes :func:`scan_layers` call ``scan`` inside the ``with`` block."""
-    token = _scan.set(scan)
-    try:
+    with _scan.set(scan):
         yield
-    finally:
-        _scan.reset(token)

@@ -40,12 +40,8 @@ def call_in_callers_mesh(function: Callable[..., Any], *args: Any) -> Any:
 
 @contextlib.contextmanager
 def _switching(context: MeshContext, callers: MeshContext | None) -> Iterator[None]:
-    token = _callers_context.set(callers)
-    try:
-        with context.enter():
-            yield
-    finally:
-        _callers_context.reset(token)
+    with _callers_context.set(callers), context.enter():
+        yield
 
 
 def choose_result_mesh(user: UserMesh, keeps_axis_types: bool) -> UserMesh:
