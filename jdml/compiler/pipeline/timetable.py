@@ -59,11 +59,6 @@ class Timetable(NamedTuple):
         """Number of ticks."""
         return self.columns["branch"].shape[0]
 
-    @property
-    def idle(self) -> float:
-        """The fraction of (tick, stage) pairs in which a stage is idle."""
-        return float(np.mean(self.columns["branch"] == 0))
-
     def table(self) -> NDArray[np.int32]:
         """Returns all columns as one array ``[ticks, stages, len(COLUMNS)]``."""
         return np.stack([self.columns[name] for name in COLUMNS], axis=-1)

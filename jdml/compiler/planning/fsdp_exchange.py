@@ -8,7 +8,6 @@ Between CPU processes, jdml's collectives are also used without compression, sin
 import dataclasses
 
 import jax
-import numpy as np
 from jax.sharding import Mesh
 
 from jdml._typing import PyTree
@@ -19,6 +18,7 @@ from jdml.compiler.planning.mesh import build_mesh, count_slices
 from jdml.compiler.step_plan import Decision
 from jdml.compiler.task import LossTask
 from jdml.sharding.mesh import WORKERS
+from jdml.sharding.multihost.arrays import axes_across_processes
 from jdml.sharding.operations.gathered import QuantizationRequest
 from jdml.sharding.platforms import platform
 from jdml.tracing.walk import walk_equations
@@ -63,7 +63,7 @@ def choose_exact_exchange(task: LossTask, mesh: Mesh) -> Decision[QuantizationRe
     left_to_xla = Decision(None, "jdml")
     if platform(mesh) != "cpu" or "fsdp" not in mesh.shape or mesh.shape.get("stage", 1) > 1:
         return left_to_xla
-    if not _fsdp_spans_processes(mesh):
+    if "fsdp" not in axes_across_processes(mesh):
         return left_to_xla
     # DP-SGD sums its gradients itself, and jdml's collectives are tuned for up to 32 bits.
     if task.options.privacy is not None or jax.config.values["jax_enable_x64"]:
@@ -72,12 +72,6 @@ def choose_exact_exchange(task: LossTask, mesh: Mesh) -> Decision[QuantizationRe
         return left_to_xla
     line = "FSDP spans CPU processes, so it sums gradients by an all-to-all, not by an all-reduce"
     return Decision(exact_request(), "jdml", effects=(line,))
-
-
-def _fsdp_spans_processes(mesh: Mesh) -> bool:
-    processes = np.vectorize(lambda device: device.process_index)(mesh.devices)
-    changes_along_fsdp = np.diff(processes, axis=mesh.axis_names.index("fsdp"))
-    return bool(changes_along_fsdp.any())
 
 
 def has_user_codec(task: LossTask) -> bool:

@@ -77,7 +77,7 @@ def test_the_timetable_has_the_ticks_and_slots_of_the_closed_forms(schedule):
         # Every operation takes one tick. If B is not split, it includes W.
         one = (1, 1, 1) if schedule.splits_backward else (1, 1, 0)
         stated = schedule.bubble(num_stages, micro_batches, *one)
-        assert table.idle == pytest.approx(stated, abs=1e-12)
+        assert (table.columns["branch"] == 0).mean() == pytest.approx(stated, abs=1e-12)
         held = table.slots["kept_for_w" if schedule.splits_backward else "kept"]
         assert held == max(schedule.peak_activations(num_stages, micro_batches))
         if schedule.splits_backward:

@@ -21,12 +21,10 @@ class Sort:
     """The permutation ``order = argsort(keys)``, with ``inverse = argsort(order)``.
 
     Attributes:
-      equation: The first equation that sorts by these keys.
       keys: A vector of integers, usually the expert of each choice of a router.
       groups: The keys as int32, with 0 for negative keys. Sorting makes them ascend too.
     """
 
-    equation: JaxprEqn
     keys: Atom
     groups: Var
 

@@ -145,7 +145,7 @@ class SortCancellation:
             if self._wanted is not None and self._position not in self._wanted:
                 return False
             groups = self._editor.emit(_to_groups, equation.invars[0])
-            self._sort_by_keys[symbol] = Sort(equation, equation.invars[0], groups)
+            self._sort_by_keys[symbol] = Sort(equation.invars[0], groups)
             self.sorts[self._sort_by_keys[symbol]] = self._position
         sorted_arrays = [Sorted(x, self._sort_by_keys[symbol]) for x in equation.invars]
         return self._mark(self._make_stable(equation), sorted_arrays)
