@@ -4,7 +4,7 @@ The notation is the same for dicts, Flax Linen variables and NNX states.
 """
 
 import sys
-from collections.abc import Container, Mapping
+from collections.abc import Container, Mapping, Sequence
 from typing import Any
 
 import jax
@@ -102,6 +102,19 @@ def drop_paths(leaves: Mapping[str, Any], paths: Container[str]) -> dict[str, An
 def replace_leaves(tree: PyTree, named: Mapping[str, Any]) -> PyTree:
     """Returns the tree with new leaves at the given paths."""
     return jax.tree.map_with_path(lambda path, x: named.get(path_str(path), x), tree)
+
+
+def find_aliases(path: str, shared: Sequence[Sequence[str]]) -> tuple[str, ...]:
+    """Returns a weight's other paths; each group in ``shared`` has the paths of one object."""
+    aliases: list[str] = []
+    for group in shared:
+        if f"{path}/".startswith(f"{group[0]}/"):
+            # An alias may lie inside another tied module. Each tie counts once, which ends a cycle.
+            other_groups = [x for x in shared if x is not group]
+            for prefix in group[1:]:
+                alias = prefix + path.removeprefix(group[0])
+                aliases += [alias, *find_aliases(alias, other_groups)]
+    return tuple(dict.fromkeys(aliases))
 
 
 def _is_spec(x: Any) -> bool:

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 import jax
 
 from jdml._typing import PyTree
-from jdml.sharding.paths import is_rng_state, path_str
+from jdml.sharding.paths import find_aliases, is_rng_state, path_str
 
 _VALUE_KEY = jax.tree_util.GetAttrKey("value")
 
@@ -54,7 +54,7 @@ def name_leaves(
         for (path, x), node in zip(jax.tree.leaves_with_path(tree), nodes, strict=True):
             keys = get_unboxed_keys(path)
             is_random = is_rng_state(node) or jax.dtypes.issubdtype(x.dtype, jax.dtypes.prng_key)
-            aliases = _find_aliases(join_keys(keys), shared)
+            aliases = find_aliases(join_keys(keys), shared)
             leaves.append(NamedLeaf(keys, aliases, path_str(path), is_param, is_random))
     [(name, count)] = collections.Counter(leaf.name for leaf in leaves).most_common(1)
     if count > 1:
@@ -78,13 +78,3 @@ def split_name(name: str) -> tuple[str, str]:
     """Splits a name after its last dot or slash."""
     position = max(name.rfind("."), name.rfind("/")) + 1
     return name[:position], name[position:]
-
-
-def _find_aliases(name: str, shared: Sequence[Sequence[str]]) -> tuple[str, ...]:
-    """Returns a weight's other names; each group in ``shared`` has the paths of one object."""
-    names = [name]
-    # Expand the deepest groups first, because a shared module repeats the aliases inside it.
-    for first, *others in sorted(shared, key=lambda paths: -paths[0].count("/")):
-        inside = [x.removeprefix(first) for x in names if f"{x}/".startswith(f"{first}/")]
-        names += [other + rest for other in others for rest in inside]
-    return tuple(names[1:])

@@ -14,7 +14,7 @@ import jax
 from jdml._typing import FrozenSelector, PyTree
 from jdml.compiler.gradient_passes.frozen import split_frozen
 from jdml.compiler.task import PureLoss
-from jdml.sharding.paths import leaves_with_paths, path_str
+from jdml.sharding.paths import find_aliases, leaves_with_paths, path_str
 
 
 def select_frozen(
@@ -35,9 +35,7 @@ def select_frozen(
     tied = set()
     aliases = []
     for path in paths:
-        named = [
-            alias for alias in _list_aliases(path, shared) if _matches_by_name(is_frozen, alias)
-        ]
+        named = [x for x in find_aliases(path, shared) if _matches_by_name(is_frozen, x)]
         aliases += named
         if named and path not in selected:
             tied.add(path)
@@ -56,15 +54,6 @@ def without_gradients(loss: PureLoss, paths: Collection[str]) -> PureLoss:
         return loss(jax.tree.map_with_path(stop_gradient, params), *others)
 
     return new_loss if paths else loss
-
-
-def _list_aliases(path: str, shared: Sequence[Sequence[str]]) -> list[str]:
-    paths = [path]
-    # A variable may be tied inside a tied module, so inner ties come first.
-    for first, *others in sorted(shared, key=lambda group: -len(group[0])):
-        for known in [x for x in paths if f"{x}/".startswith(f"{first}/")]:
-            paths += [other + known.removeprefix(first) for other in others]
-    return paths[1:]
 
 
 def _matches_by_name(is_frozen: Callable[[str], object], path: str) -> bool:

@@ -307,6 +307,21 @@ def test_a_tied_weight_is_frozen_by_any_path_that_names_it(frozen, trained_layer
 
 
 @pytest.mark.slow
+def test_a_weight_that_is_tied_into_a_tied_module_is_frozen_by_its_last_path():
+    class Model(nnx.Module):
+        def __init__(self):
+            self.encoder = self.head = linear()
+            self.bias = self.encoder.bias
+
+        def __call__(self, x):
+            return self.head(self.encoder(x))
+
+    model = trained(trainer_of(Model, squares, frozen="head/bias"))
+    np.testing.assert_array_equal(model.bias[...], Model().bias[...])
+    assert (model.head.kernel[...] != Model().head.kernel[...]).any()
+
+
+@pytest.mark.slow
 def test_a_run_that_has_trained_such_a_weight_resumes_with_it(tmp_path):
     old = trainer_of(tied_layers, squares, optax.adam(0.1), ema=0.9)
     old.step(X)
