@@ -26,6 +26,12 @@ from jdml.recipes.options import Count, Options, Positive, run
 CONTENDERS: dict[str, tuple[str, str, dict[str, Any]]] = {
     "local-sgd": ("Trainer, local SGD", "jdml", {}),
     "admm": ("Trainer, ADMM", "jdml", {"method": "admm"}),
+    "prefetched": ("Trainer, local SGD, read ahead", "jdml", {"prefetches": True}),
+    "prefetched-admm": (
+        "Trainer, ADMM, read ahead",
+        "jdml",
+        {"method": "admm", "prefetches": True},
+    ),
     "waiting": ("Trainer, local SGD, local_steps=False", "jdml", {"local_steps": False}),
     "torch": ("PyTorch, local SGD, no mean of the loss", "torch", {}),
 }
@@ -45,7 +51,7 @@ class Config(Options):
     repeats: Count = 3
     """Runs of each contender, with and without delay."""
     contenders: tuple[str, ...] = tuple(CONTENDERS)
-    """Some of local-sgd, admm, waiting and torch."""
+    """Some of local-sgd, admm, prefetched, prefetched-admm, waiting and torch."""
     open_windows: bool = True
     """Whether TCP keeps its windows open between rounds; if not, it has this machine's settings."""
 
@@ -90,7 +96,10 @@ def main(config: Config) -> None:
         seconds = np.array([without[name], with_delay[name]])  # [delays, runs, rounds, every]
         columns = seconds[..., :-1].mean(-1), seconds[..., -1], seconds.sum(-1)
         medians = np.median(np.mean(columns, axis=-1), axis=-1)
-        table.add_row(name, *(f"{1000 * x:.0f}" for x in medians.flat))
+        cells = [f"{1000 * x:.0f}" for x in medians.flat]
+        if name.endswith("read ahead"):  # Its requests for batches show only when a round begins.
+            cells[:4] = [""] * 4
+        table.add_row(name, *cells)
     console = console_of_tables()
     console.print(table)
     console.print(

@@ -42,13 +42,24 @@ def built(method: Method, every: int, local_steps: Choice) -> jdml.Trainer:
     return jdml.Trainer(create, loss_fn, optimizer, batch, local_steps=local_steps, console=console)
 
 
+class PrefetchingLoader(map):
+    """An iterator that the Trainer may read ahead, like a ``DataLoader`` with worker processes."""
+
+    num_workers = 1
+
+
 class Worker(worker.Worker):
     """A process with one CPU device."""
 
     connected = staticmethod(JaxTrainer.connected)
 
     def train(
-        self, steps: int, every: int, method: Method = "local SGD", local_steps: Choice = "auto"
+        self,
+        steps: int,
+        every: int,
+        method: Method = "local SGD",
+        local_steps: Choice = "auto",
+        prefetches: bool = False,
     ) -> list[float]:
         """The times at which the steps asked for their batches."""
         times: dict[int, float] = {}
@@ -57,9 +68,10 @@ class Worker(worker.Worker):
             times[step] = time.perf_counter()
             return tokens(jax.process_index(), step)
 
+        batches = PrefetchingLoader(batch_of, range(steps)) if prefetches else batch_of
         with tempfile.TemporaryDirectory() as own:
             folder = all_gather(own, "the run's folder")[0]
-            built(method, every, local_steps).fit(batch_of, folder, steps, plot=False)
+            built(method, every, local_steps).fit(batches, folder, steps, plot=False)
             all_gather(None, "the end of the run")
         return [times[step] for step in sorted(times)]
 
