@@ -113,7 +113,7 @@ class BatchComparison:
             raise JobError(
                 f"{self._caller}: the processes' batches differ in shape or dtype "
                 f"({abridged(differences, 3, ' | ')}). Every process must pass the same shapes in "
-                "a step: pad to a common length, and leave out a short last batch."
+                "a step, so pad them. Trainer.fit allows only the numbers of examples to differ."
             )
 
     def check_shared(self, summaries: Sequence[BatchSummary]) -> None:
