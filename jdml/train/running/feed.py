@@ -153,7 +153,7 @@ class BatchFeed:
         with self._placer.reading(None if groups and self._may_differ_in_size(count) else groups):
             pending = self._prefetched or self._start_placement(count)
             self._prefetched = []
-        if local_steps:  # these may still be running
+        if local_steps:  # Placement must not overlap with those that ran during the vote.
             self._live.wait_on_cpus()
         group: list[PlacedBatch] = []
         try:
